@@ -7,6 +7,7 @@ import runpy
 import sys
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
 from textwrap import indent
@@ -208,10 +209,11 @@ def _summary(file: Path) -> str:
 
 def _copy(recipe: Path, force: bool) -> str:
     samples = sorted(recipe.with_suffix("").glob("*.jsonl"))
-    copies = {Path(file.name): file.read_bytes() for file in (recipe, *samples)}
+    own = Path(recipe.name) if force else _name_of_copy(recipe)
+    copies = {own: recipe.read_bytes()} | {Path(file.name): file.read_bytes() for file in samples}
     if samples:  # without a path, the copy would read the package's file
         entry = f" path: {samples[0].name}  # a file or a folder".encode()
-        copies[Path(recipe.name)] = re.sub(rb" path: null.*", entry, recipe.read_bytes())
+        copies[own] = re.sub(rb" path: null.*", entry, recipe.read_bytes())
     try:
         differ = [str(copy) for copy, content in copies.items() if copy.exists() and copy.read_bytes() != content]
         if differ and not force:
@@ -220,4 +222,14 @@ def _copy(recipe: Path, force: bool) -> str:
             copy.write_bytes(content)
     except OSError as error:
         raise BadInputError(f"cannot write {error.filename}: {error.strerror}") from error
-    return f"wrote {', '.join(map(str, copies))}: run it with `dopt fit -c {recipe.name}`"
+    return f"wrote {', '.join(map(str, copies))}: run it with `dopt fit -c {own}`"
+
+
+def _name_of_copy(recipe: Path) -> Path:
+    """Return the recipe's own file name, unless a copy of another recipe has taken that."""
+    usual = Path(recipe.name)
+    namesakes = [file for file in files().values() if file.name == recipe.name and file != recipe]
+    with suppress(OSError, ValueError):
+        if _summary(usual) in map(_summary, namesakes):
+            return Path(f"{recipe.parent.name}_{recipe.name}")
+    return usual

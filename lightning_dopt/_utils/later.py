@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -105,7 +107,35 @@ def copying(numbers: Tensor) -> Callable[[], list[int]]:
 
 def to_host(numbers: Tensor) -> tuple[Tensor, Callable[[], None]]:
     """Start a copy to the host. Return the host tensor and a function that waits for the copy."""
+    host, event = _start_copy(numbers)
+    return host, event.synchronize
+
+
+def _start_copy(numbers: Tensor) -> tuple[Tensor, Any]:
     host = torch.empty(numbers.shape, dtype=numbers.dtype, pin_memory=True).copy_(numbers, non_blocking=True)
     event = getattr(torch, numbers.device.type).Event()
     event.record()
-    return host, event.synchronize
+    return host, event
+
+
+class Readout:
+    """Numbers for a display, which may be a few steps old."""
+
+    def __init__(self) -> None:
+        self._values: dict[str, float] = {}
+        self._pending: dict[str, deque[tuple[Tensor, Any]]] = defaultdict(deque)
+
+    def update(self, values: Mapping[str, Tensor | float], waits: bool = False) -> dict[str, float]:
+        """Begin to read some numbers, and return the newest that are known. Only ``waits`` waits for a device."""
+        for name, value in values.items():
+            pending = self._pending[name]
+            if isinstance(value, Tensor) and not value.is_cpu:
+                pending.append(_start_copy(value.detach()))
+            else:
+                pending.clear()
+                self._values[name] = float(value)
+            while pending and (waits or pending[0][1].query()):
+                host, event = pending.popleft()
+                event.synchronize()
+                self._values[name] = float(host)
+        return {name: self._values[name] for name in values if name in self._values}

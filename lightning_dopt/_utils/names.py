@@ -1,4 +1,4 @@
-"""The one lookup of components by name: for arguments, ``by_name``, configuration files and the command line."""
+"""Names of tensors, and the one lookup of components by name: for arguments, configuration files and the command line."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ from collections.abc import Mapping
 from typing import TypeVar
 
 T = TypeVar("T")
+
+COMPILED = "_orig_mod"
+"""The name under which the wrapper of ``torch.compile`` holds its module."""
 
 _short_names: dict[type, list[str]] = {}
 
@@ -36,3 +39,8 @@ def classes_of(kind: type[T]) -> dict[str, type[T]]:
     for cls in kind.__subclasses__():
         found |= {name: inner for name, inner in classes_of(cls).items() if name not in found}
     return found
+
+
+def plain_name(name: str) -> str:
+    """Return the name that an entry of a state dict has without ``torch.compile``."""
+    return ".".join(part for part in name.split(".") if part != COMPILED)

@@ -14,10 +14,11 @@ from typing import Any
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
+from lightning_dopt._utils.later import Readout
 from lightning_dopt.callbacks.run_state import Traffic, last_step, ledger_of, seconds_allowed
 from lightning_dopt.callbacks.status_line import StatusLine, is_terminal
 from lightning_dopt.lightning import LightningModule, ProgressBar, Trainer
-from lightning_dopt.strategies.base.losses import loss_name, scalar
+from lightning_dopt.strategies.base.losses import is_scalar, loss_name
 from lightning_dopt_command.units import as_clock, number
 
 REDRAW_SECONDS = 0.2
@@ -115,9 +116,10 @@ class Progress(ProgressBar):
         self._items, self._unit = 0, ""
         self._doing = "starting", time.monotonic()
         self._printed: _Shown | None = None
+        self._readout = Readout()
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_ticker": None, "_line": None, "_ended": None}
+        return {**vars(self), "_ticker": None, "_line": None, "_ended": None, "_readout": None}
 
     def disable(self) -> None:
         """Show nothing."""
@@ -158,15 +160,21 @@ class Progress(ProgressBar):
         if self._ticker is None or not self._marks:
             return
         metrics = trainer.callback_metrics
-        if name := loss_name(metrics, validation=False):
-            loss = scalar(metrics[name])
+        name = loss_name(metrics, validation=False)
+        value: Any
+        if name is not None:
+            value, factor = metrics[name], 1
         else:
-            loss = scalar(outputs.get("loss") if isinstance(outputs, Mapping) else outputs)
-            loss = loss and loss * trainer.accumulate_grad_batches  # Lightning has divided it
+            value = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
+            factor = trainer.accumulate_grad_batches  # Lightning has divided it
+        # Only the first line and the last are worth a wait for the device.
+        waits = self._shown is None or trainer.global_step == last_step(trainer)
+        numbers = self._read({"": value} | _others(trainer, name), waits)
+        loss = factor * numbers.pop("") if "" in numbers else None
         now = self._mark(trainer)
         self._shown = _Shown(
             self._marks[0], now, last_step(trainer), seconds_allowed(trainer), self._unit,
-            self._traffic.text(trainer), name or "loss", loss, _others(trainer, name),
+            self._traffic.text(trainer), name or "loss", loss, numbers,
         )  # fmt: skip
         if now.time - self._marks[-1].time > WINDOW_SECONDS / _MARKS:
             self._marks.append(now)
@@ -181,9 +189,12 @@ class Progress(ProgressBar):
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Note the results."""
         if self._ticker is not None and self._shown is not None:
-            others = _others(trainer, self._shown.loss_name)
+            others = self._read(_others(trainer, self._shown.loss_name), waits=True)
             self._shown = replace(self._shown, others=others, sent=self._traffic.text(trainer))
         self._doing = "in this step", time.monotonic()
+
+    def _read(self, values: Mapping[str, Any], waits: bool) -> dict[str, float]:
+        return self._readout.update({name: value for name, value in values.items() if is_scalar(value)}, waits)
 
     def _mark(self, trainer: Trainer) -> _Mark:
         waited = None if (ledger := ledger_of(trainer)) is None else ledger.stall_s
@@ -239,13 +250,12 @@ class Progress(ProgressBar):
                 self._line.close()
 
 
-def _others(trainer: Trainer, loss: str | None) -> dict[str, float]:
+def _others(trainer: Trainer, loss: str | None) -> dict[str, Any]:
     """Return the validation loss, and the module's other metrics for the progress bar."""
     metrics = trainer.callback_metrics
     names = [loss_name(metrics, validation=True), *trainer.progress_bar_metrics]
     own = [name for name in names if name and not name.startswith(("comm/", "consensus/"))]
-    values = {name: scalar(metrics.get(name)) for name in own if name not in (loss, f"{loss}_step")}
-    return {name: value for name, value in values.items() if value is not None}
+    return {name: metrics.get(name) for name in own if name not in (loss, f"{loss}_step")}
 
 
 def _named(metrics: Mapping[str, float]) -> list[str]:

@@ -20,7 +20,8 @@ from lightning_dopt.cli.run_log import RunLog
 from lightning_dopt.lightning import Callback, EarlyStopping, LightningModule, SIGTERMException, rank_zero_info
 from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.link import LinkRounds, link_of
-from lightning_dopt_command import overview
+from lightning_dopt_command import atomic, overview
+from lightning_dopt_command.store import places
 from lightning_dopt_command.units import as_clock
 
 _SECRET = re.compile(r"secret|password|(access|account|api|sas)_key|[._]token\b|://[^/\s]*@", re.IGNORECASE)
@@ -58,6 +59,7 @@ class Outcome(Callback):
         self._first_step = trainer.global_step
         self._traffic = Traffic(trainer)
         self._link = link_of(trainer)
+        _note_logs(trainer)
         if trainer.global_step and trainer.ckpt_path:
             self._saved = _Saved(str(trainer.ckpt_path), trainer.global_step)
         elif self._wants_last and not trainer.global_step and _url(trainer) is None:
@@ -221,3 +223,14 @@ def _short(path: str) -> str:
 def _without_ckpt_path(words: Sequence[str]) -> list[str]:
     pairs = zip(["", *words], words, strict=False)
     return [word for before, word in pairs if before != "--ckpt_path" and word.partition("=")[0] != "--ckpt_path"]
+
+
+def _note_logs(trainer: Any) -> None:
+    """Let ``dopt test`` find the data of a hosted run by the machine's folder."""
+    folder = launcher.folder()
+    if folder is not None and trainer.is_global_zero:
+        logs = trainer.logger and (trainer.logger.log_dir or trainer.logger.save_dir)
+        with contextlib.suppress(OSError):
+            atomic.write(
+                folder / places.LOGS, os.path.abspath(logs or trainer.default_root_dir).encode(), durable=False
+            )

@@ -1,4 +1,4 @@
-"""Whether the host has room for the state of a plan."""
+"""Whether the host has room for the state of a plan, and whether an error says that memory has run out."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
+import torch
 
 from lightning_dopt_command.units import as_bytes
 
@@ -44,3 +45,13 @@ def lack_on_host(nbytes: int, ranks: int = 1) -> str:
     if ranks * nbytes > total:
         return f"needs {as_bytes(ranks * nbytes)} of host memory for {ranks} ranks, and there are {as_bytes(total)}"
     return ""
+
+
+def is_out_of_memory(error: BaseException | None) -> bool:
+    """Return whether an error or its cause is a failed allocation. Only for CUDA has torch a class of its own."""
+    if error is None:
+        return False
+    has_words = "allocate memory" in str(error) or "out of memory" in str(error)
+    if isinstance(error, MemoryError | torch.cuda.OutOfMemoryError) or (isinstance(error, RuntimeError) and has_words):
+        return True
+    return is_out_of_memory(error.__cause__)

@@ -185,9 +185,9 @@ class LaneRunner:
             return
         if self.treated is None:
             self.treated = own_steps.no_change(self.anchor)
-        live = self.lane.live
-        vectors = (self.anchor, live, self.treated)
-        own_steps.take(self.sync, self.sender, self.lane.fields, *vectors, self.peaks, step, live.device)
+        fields, live = self.lane.fields, self.lane.live
+        tensors = (self.anchor, {field.name: field.of(live) for field in fields}, self.treated)
+        own_steps.take(self.sync, self.sender, fields, *tensors, self.peaks, step, live.device, leaves)
         self.treated_at = step
 
     def send(self, step: int, round_: int) -> None:

@@ -15,7 +15,7 @@ from torch import Tensor
 from lightning_dopt.comm.travel import Travel
 from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine.build import Builder
-from lightning_dopt.engine.side_stream import functions_of
+from lightning_dopt.engine.device_clock import DeviceClock
 from lightning_dopt.engine.sync_runner import of_parameters
 from lightning_dopt.sync.apply import Delay
 from lightning_dopt.sync.ladder import FRAGMENTS, IntervalTimes, Ladder, Rung, codec_of
@@ -63,6 +63,7 @@ class LinkFitter:
         self.next_step = self.ladder.rung.interval
         """The step that ends the present interval."""
         self._device = builder.flat.lanes[0].live.device
+        self._clock = DeviceClock(self._device)
         self._travel = self.world.travel = Travel({runner.label for runner in self.runners})
         self._report: Pending | list[float] | None = None
         """The maxima of :meth:`_share_times` over all ranks, or the all-reduce that finds them."""
@@ -154,9 +155,8 @@ class LinkFitter:
         world = self.world
         if world.clock is not None:
             return world.clock.now - world.clock.stall_s
-        if self._device.type != "cpu":
-            # Work that the device has only queued belongs to the time that ends here.
-            functions_of(self._device).current_stream().synchronize()
+        # Work that the device has only queued belongs to the time that ends here.
+        self._clock.wait()
         return world.now - world.ledger.stall_s
 
     def _share_times(self, encoding: float) -> None:

@@ -5,13 +5,14 @@ They are taken when any fragment leaves, since training pauses then anyway, and 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 import torch
 from torch import Tensor
 
 from lightning_dopt._utils.profiling import phase
+from lightning_dopt.engine import staging
 from lightning_dopt.flat.slots import Field
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.bounded import Peaks
@@ -51,39 +52,44 @@ def take(
     sender: Sender,
     fields: Sequence[Field],
     anchor: Tensor,
-    live: Tensor,
+    live: Mapping[str, Tensor],
     treated: Tensor,
     peaks: Peaks,
     step: int,
     device: torch.device,
+    leaves: bool,
 ) -> None:
     """Replace the steps of a fragment since its last own step by an outer step, one tensor at a time.
 
     Args:
         sync: The fragment's sync.
         sender: The facts about this replica.
-        fields: The tensors of the three vectors.
+        fields: The tensors of the two vectors.
         anchor: The shared model.
-        live: The replica's weights, which are changed.
-        treated: ``anchor - live`` after the last own step, which is updated.
+        live: The replica's weights by name, which are changed in place.
+        treated: ``anchor - live`` after the last own step, which is updated unless the fragment leaves.
         peaks: The largest changes so far, which are updated.
         step: The step of the run.
         device: Computes the step, if it has room.
+        leaves: Whether the fragment is sent next.
     """
     outer = sync.outer
     assert isinstance(outer, BoundedNesterov)
 
     def take_on(device: torch.device, field: Field) -> None:
-        shared = field.of(anchor).to(device)
-        earlier = field.of(treated).to(device)
-        change = (shared - field.of(live).to(device)).sub_(earlier)
+        weights = live[field.name]
+        # With the state on the host, this one tensor goes to the device, and half as many bytes return.
+        start = staging.to(field.of(anchor), device, minus=field.of(treated))
+        change = (start - weights.to(device)).contiguous()
         outer.own_step(field.name, change, sender, step, sync.when.period or 1, peaks)
-        change.add_(earlier)
-        field.of(live).copy_(shared - change)
-        field.of(treated).copy_(change)
+        if not leaves:
+            staging.add(field.of(treated), change.to(DTYPE))
+        weights.copy_(start.sub_(change))
 
     with phase("shape"):
         for field in fields:
+            if sender.role(field.name) == "table":
+                continue
             with suppress(torch.cuda.OutOfMemoryError):
                 take_on(device, field)
                 continue

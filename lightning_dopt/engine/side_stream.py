@@ -21,6 +21,11 @@ def functions_of(device: torch.device) -> Any:
     return torch.cpu
 
 
+def has_streams(device: torch.device) -> bool:
+    """Return whether a device can work for several threads at once. MPS has a single queue, which they must not share."""
+    return device.type not in ("cpu", "meta") and hasattr(getattr(torch, device.type, None), "Stream")
+
+
 class SideStream:
     """A stream that runs next to the device's current one.
 
@@ -32,16 +37,24 @@ class SideStream:
     """
 
     def __init__(self, device: torch.device) -> None:
-        self._functions = functions_of(device)
+        self._functions = functions_of(device) if has_streams(device) else torch.cpu
         self._stream = self._functions.Stream()
         self._deferred_checks: list[tuple[torch.Tensor, _later.Act]] = []
 
     @contextmanager
     def work(self) -> Iterator[None]:
         """Run the operations of the block on this stream."""
-        self._stream.wait_stream(self._functions.current_stream())
+        self.follow()
         with self._functions.stream(self._stream), _later.holding(self._deferred_checks):
             yield
+
+    def follow(self) -> None:
+        """Let the later work of this stream wait for all that the current one has been given."""
+        self._stream.wait_stream(self._functions.current_stream())
+
+    def adopt_thread(self) -> None:
+        """Run all later operations of the calling thread on this stream. Those of a new thread would wait behind training."""
+        self._functions.stream(self._stream).__enter__()
 
     def join(self) -> None:
         """Let the current stream wait for this one, and queue the checks of numbers that were computed here."""

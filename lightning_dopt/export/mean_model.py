@@ -47,8 +47,8 @@ def mean_checkpoint(path: str, trust: bool = False, start: Callable[[], nn.Modul
     if not fs.exists(place):
         if fs.exists(f"{place}.replicas"):
             raise FileNotFoundError(f"{path}: this node has only files of its own ranks; export on the node of rank 0")
-        if not fs.exists(os.path.dirname(place)):
-            raise FileNotFoundError(f"{path}: no such file")
+        if not (fs.exists(os.path.dirname(place)) and place.endswith(".ckpt")):
+            raise FileNotFoundError(f"{path}: no such file or folder")
         raise FileNotFoundError(f"{path}: no such file; with a disk for each node, export on the node of rank 0")
     if not path.startswith(("http://", "https://")) and fs.isdir(place):
         return _sharded(path, trust)

@@ -117,7 +117,7 @@ class Run(RunState):
         if evaluate is None:
             evaluate = "auto" if is_preset else "consensus"
         if offload is None:
-            offload = "auto" if is_preset else False
+            offload = "auto" if is_preset or self.at_site else False
         self._evaluate = check_choice("attach", "evaluate", evaluate, ("consensus", "anchor", "auto"))
         self._offload = check_offload("attach", offload)
         self.timeout = check_duration("attach", "timeout", timeout)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
+from lightning_dopt._utils.names import plain_name
 from lightning_dopt._utils.patch import ignore
 from lightning_dopt.checkpoints import replica_files, rng, whole_files
 from lightning_dopt.checkpoints.replica_files import KEY
@@ -14,7 +15,6 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import conform_states
 from lightning_dopt.loops import extras
 from lightning_dopt.loops.state import RunState
-from lightning_dopt.loops.weights import plain_name
 
 State = dict[str, Any]
 

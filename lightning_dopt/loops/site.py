@@ -83,6 +83,7 @@ class SiteRun(Run):
             timeout=self.timeout.total_seconds(),
             secret=os.environ.get(SECRET),
             folder=launcher.folder(),
+            offload=self._offload,
         )
         if _world_size() > 1:
             return Plan([Sync(what="gradients")])

@@ -9,20 +9,13 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lightning_dopt._utils.names import COMPILED, plain_name
 from lightning_dopt.errors import RefusalError
-
-_COMPILED = "_orig_mod"
-"""The attribute under which the result of ``torch.compile`` keeps its module."""
-
-
-def plain_name(name: str) -> str:
-    """Return the name that an entry of a state dict has without ``torch.compile``."""
-    return ".".join(part for part in name.split(".") if part != _COMPILED)
 
 
 def uncompiled(module: nn.Module) -> nn.Module:
     """Return the module that was given to ``torch.compile``, or the module itself."""
-    return dict(module.named_children()).get(_COMPILED, module)
+    return dict(module.named_children()).get(COMPILED, module)
 
 
 def state_of(owner: Any, left_out: Collection[str] = ()) -> Any:

@@ -20,13 +20,14 @@ from pathlib import Path
 import torch.distributed as dist
 
 from lightning_dopt.comm import SyncError, plain, relayed
+from lightning_dopt.engine.host_memory import is_out_of_memory
 from lightning_dopt.errors import Refusal
 from lightning_dopt.lightning import SIGTERMException, _private
 from lightning_dopt.processes.rendezvous import LAUNCHER_FOLDER
 from lightning_dopt_command import readings
 from lightning_dopt_command.relay import client
 from lightning_dopt_command.store import latest, weights
-from lightning_dopt_command.store.progress import UNFINISHED, CommandProgress
+from lightning_dopt_command.store.progress import FIRST_STEPS, LACKED_MEMORY, UNFINISHED, CommandProgress
 from lightning_dopt_command.store.weights import Weight
 
 STORE, SITE, FOLDER = "DOPT_STORE", "DOPT_SITE", LAUNCHER_FOLDER
@@ -135,6 +136,22 @@ def joined() -> None:
         (own / "joined").touch()
 
 
+def mark_first_steps(have_ended: bool) -> None:
+    """Note the start or the end of a fit's first steps. A run that has not come further binds no later command."""
+    if (own := folder()) is None:
+        return
+    if have_ended:
+        (own / FIRST_STEPS).unlink(missing_ok=True)
+    else:
+        (own / FIRST_STEPS).touch()
+
+
+def has_lacked_memory() -> bool:
+    """Return whether a command has run out of memory in this machine's folder."""
+    own = folder()
+    return own is not None and (own / LACKED_MEMORY).exists()
+
+
 def finished() -> None:
     """Note that training is over, so that a later error ends the command."""
     with _changing() as progress:
@@ -142,7 +159,7 @@ def finished() -> None:
 
 
 def failed(error: BaseException) -> None:
-    """Note a refusal, which a restart would only repeat, and whether an error follows from the end of another fixed rank."""
+    """Note an error that a restart would only repeat, and whether an error follows from the end of another fixed rank."""
     # A failing disk or link may recover.
     is_refusal = isinstance(error, Refusal) and not isinstance(error, OSError | SyncError)
     follows = isinstance(error, SyncError | SIGTERMException) or _private.is_lost_connection(error)
@@ -151,6 +168,10 @@ def failed(error: BaseException) -> None:
         # Any rank writes this, since it may be the only one with the error.
         if is_refusal and (own := folder()) is not None and progress.stage == "training":
             replace(progress, stage="refused").write(own)
+        if is_out_of_memory(error) and (own := folder()) is not None:
+            (own / LACKED_MEMORY).touch()
+            if (own / FIRST_STEPS).exists() and progress.stage == "training":
+                replace(progress, stage="too large").write(own)
         if relayed.is_active():
             client.ask("failure", is_own=is_refusal or not follows)
 

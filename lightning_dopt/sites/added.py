@@ -37,6 +37,7 @@ class AddedFragment(FlatFragment):
         self.slot = carrier.slot
         self.sender = carrier.sender
         self.device = carrier.device
+        self.state_device = carrier.state_device
         self.since = 0
         """The step of the record that has added it."""
 

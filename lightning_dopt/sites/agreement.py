@@ -78,7 +78,7 @@ async def _copy_to_host(entry: RunEntry, description: dict[str, Any]) -> Saved |
     try:
         joining.check_model(saved.client, saved.model, description)
     except RefusalError as error:
-        raise RefusalError(f"{error}; to host a new run, use a different --dir") from None
+        raise RefusalError(f"{str(error).partition(';')[0]}; to host a new run, use a different --dir") from None
     entry.client.say(
         f"now hosting the run that it had joined, from its own copy of step {saved.record.step}; "
         "for a new run, use a different --dir"

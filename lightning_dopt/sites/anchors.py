@@ -1,13 +1,12 @@
-"""The arithmetic of a site, in CPU memory: anchors, outer optimizers, error feedback, messages."""
+"""The arithmetic of a site, on the host or on its device: anchors, outer optimizers, error feedback, messages."""
 
 from __future__ import annotations
 
-import copy
 import math
 import shutil
 import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import IO, Any
@@ -16,7 +15,10 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.profiling import phase
+from lightning_dopt._utils.tensors import map_tensors
 from lightning_dopt.compress.memory import as_compressor
+from lightning_dopt.engine import own_steps, staging
+from lightning_dopt.engine.side_stream import has_streams
 from lightning_dopt.outer.optimizers import clear_momentum
 from lightning_dopt.plan import Sync
 from lightning_dopt_command.store.client import DamagedError
@@ -61,11 +63,24 @@ class Anchor:
         self._places = torch.randint(max(fragment.numel, 1), (count,), generator=generator, device="cpu")
 
     def copy(self) -> Anchor:
-        """Return a copy with the state of the outer optimizer, for a site that continues alone."""
-        other = Anchor(self.fragment, self.values.clone(), sends=False)
+        """Return a copy on the host with the state of the outer optimizer, for a site that continues alone."""
+        other = Anchor(self.fragment, self.values.to("cpu", copy=True), sends=False)
         if self.optimizer is not None and other.optimizer is not None:
-            other.optimizer.load_state_dict(copy.deepcopy(self.optimizer.state_dict()))
+            state = map_tensors(self.optimizer.state_dict(), lambda tensor: tensor.to("cpu", copy=True))
+            other.optimizer.load_state_dict(state)
         return other
+
+    def move_to(self, device: torch.device) -> None:
+        """Keep the values, the outer optimizer's state and the error feedback on a device from now on."""
+        if self.values.device == device:
+            return
+        before = self.optimizer
+        self.values = self.values.to(device)
+        self._views = [field.of(self.values) for field in self.fragment.fields]
+        self._reset_optimizer()
+        if before is not None and self._optimizer is not None:
+            self._optimizer.load_state_dict(before.state_dict())
+        self.residuals = {name: residual.to(device) for name, residual in self.residuals.items()}
 
     def _reset_optimizer(self) -> None:
         outer = self.fragment.sync.outer
@@ -85,7 +100,8 @@ class Anchor:
 
     def offload(self) -> None:
         """Move the outer optimizer's state to a temporary file until it is needed, if it is large and the disk has ample room."""
-        if self._optimizer is None or not self._optimizer.state or self.values.nbytes <= IN_MEMORY:
+        is_large = self.values.is_cpu and self.values.nbytes > IN_MEMORY
+        if self._optimizer is None or not self._optimizer.state or not is_large:
             return
         with suppress(OSError):  # then it stays in memory
             if shutil.disk_usage(tempfile.gettempdir()).free > 10 * self.values.nbytes:
@@ -138,7 +154,7 @@ class Anchor:
                     values = memory.load(values, state)
                 messages[piece.number] = piece.encode(values, offer.step, site)
                 # Error feedback and the norm need the values that the other sites will decode.
-                decoded = piece.zeros()
+                decoded = torch.zeros_like(values)
                 piece.decode_add(messages[piece.number], offer.step, decoded, 1.0)
                 if on_decoded is not None:
                     on_decoded(piece, decoded)
@@ -184,12 +200,15 @@ class Anchor:
     def _shape(self, name: str, change: Tensor, sync: Sync) -> Tensor:
         """Shape the change of a tensor on the training device, or on the CPU if the device has no room."""
         outer = self._optimizer  # its options stay in memory when its state is offloaded
-        if self.fragment.device != change.device:
+        fragment = self.fragment
+        # After own steps a change is only scaled, which is not worth two copies.
+        is_only_scaled = own_steps.is_due(sync, fragment.sender, 1, leaves=True)
+        if change.is_cpu and has_streams(fragment.device) and not is_only_scaled:
             with suppress(torch.cuda.OutOfMemoryError):
-                on_device = change.to(self.fragment.device)
-                sync.shape({name: on_device}, self.fragment.sender, outer)
-                return on_device.cpu()
-        sync.shape({name: change}, self.fragment.sender, outer)
+                on_device = staging.to(change, fragment.device)
+                sync.shape({name: on_device}, fragment.sender, outer)
+                return staging.copy(change, on_device)
+        sync.shape({name: change}, fragment.sender, outer)
         return change
 
     def clear_feedback(self) -> None:
@@ -214,6 +233,7 @@ class Anchor:
         has_variates: bool = False,
     ) -> None:
         """Take the outer step with the combined messages of a round; see :class:`~.log.Record` for the rest."""
+        direction = direction.to(self.values.device)
         with phase("outer_step"):
             if self.fragment.buffers:
                 self._replace_buffers(direction)
@@ -342,13 +362,23 @@ def _fingerprint_length(fragment: FlatFragment) -> int:
 def _lerp(values: Tensor, other: Tensor, weight: float) -> None:
     """Move floats towards others in place. Infinities that both have, as in masks, stay."""
     if values.is_floating_point():
-        values.copy_(values.where(values == other, values.lerp(other, weight)))
+        other = other.cpu()
+        with on_host(values) as own:
+            own.copy_(own.where(own == other, own.lerp(other, weight)))
+
+
+@contextmanager
+def on_host(values: Tensor) -> Iterator[Tensor]:
+    """Change a part of the shared model on the host. Only the arithmetic of ordinary rounds was tried on the device."""
+    own = values.cpu()
+    yield own
+    if own is not values:
+        values.copy_(own)
 
 
 def _square(piece: StoredPiece, values: Tensor) -> float:
     """Return the squared norm of parameters; buffers have other units, and count only if they are not finite."""
-    parts = torch.split(values, 1 << 18)  # each is converted to float64
-    square = sum([float(torch.linalg.vector_norm(part, dtype=torch.float64)) ** 2 for part in parts], 0.0)
+    square = sum([norm**2 for norm in _norms_of_parts(values)], 0.0)
     if piece.fragment.buffers and math.isfinite(square):
         return 0.0
     return square
@@ -356,8 +386,13 @@ def _square(piece: StoredPiece, values: Tensor) -> float:
 
 def norm_of(values: Tensor) -> float:
     """Return the norm of a vector, without overflow and without a copy of it."""
-    parts = torch.split(values, 1 << 18)
-    return math.hypot(*(float(torch.linalg.vector_norm(part, dtype=torch.float64)) for part in parts))
+    return math.hypot(*_norms_of_parts(values))
+
+
+def _norms_of_parts(values: Tensor) -> list[float]:
+    """Return the norms of parts, each of which is converted to float64. A device is waited for once."""
+    parts = torch.split(values, 1 << 18 if values.is_cpu else 1 << 22)
+    return torch.stack([torch.linalg.vector_norm(part, dtype=torch.float64) for part in parts]).tolist()
 
 
 def with_sizes(offer: Offer, anchors: Mapping[FlatFragment, Anchor], live: Mapping[FlatFragment, Tensor]) -> Offer:

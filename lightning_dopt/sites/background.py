@@ -6,7 +6,7 @@ import asyncio
 import queue
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
@@ -64,6 +64,15 @@ class EventLoopThread:
             return future.result()
         finally:
             future.cancel()
+
+    def prepare_threads(self, prepare: Callable[[], None]) -> None:
+        """Call a function in the thread of the loop, and in each worker thread that it uses from now on."""
+
+        async def replace_workers() -> None:
+            prepare()
+            self._loop.set_default_executor(ThreadPoolExecutor(thread_name_prefix="asyncio", initializer=prepare))
+
+        self.run(replace_workers())
 
     async def in_caller(self, function: Callable[[], T]) -> T:
         """Call a function in the thread that waits in :meth:`run`, which owns the module and the process groups."""

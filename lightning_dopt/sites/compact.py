@@ -28,7 +28,7 @@ def round_(values: Tensor, bits: int) -> None:
     """Round a tensor in place, so that :func:`exactly` can pack it."""
     if _can_pack(values):
         for chunk in _chunks(values):
-            chunk.copy_(_product(*_quantized(chunk, bits, repeatable=True), len(chunk)))
+            chunk.copy_(_product(*_quantized(chunk.cpu(), bits, repeatable=True), len(chunk)))
 
 
 def exactly(values: Tensor, bits: int) -> Any:
@@ -70,7 +70,7 @@ def _packed(values: Tensor, bits: int, exact: bool) -> Any:
         return values
     all_levels = []
     all_scales = []
-    for chunk in _chunks(values):
+    for chunk in map(Tensor.cpu, _chunks(values)):
         levels, scales = _quantized(chunk, bits, repeatable=exact)
         if exact and not torch.equal(_product(levels, scales, len(chunk)), chunk):
             return values

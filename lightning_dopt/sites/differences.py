@@ -15,7 +15,7 @@ from torch import Tensor
 from lightning_dopt_command.store.log import Offer, Record, Term
 
 from . import compact, trees
-from .anchors import Anchor, norm_of
+from .anchors import Anchor, norm_of, on_host
 from .fragments import FlatFragment
 
 BITS = 4
@@ -37,7 +37,8 @@ def add(anchor: Anchor, file: IO[bytes], factor: float) -> None:
     """Add a multiple of the difference in a file to the parameters of an anchor."""
     stored = trees.read(file)
     for field in anchor.fragment.fields:
-        field.of(anchor.values).add_(compact.unpacked(stored[field.name]), alpha=factor)
+        with on_host(field.of(anchor.values)) as values:
+            values.add_(compact.unpacked(stored[field.name]), alpha=factor)
 
 
 def distance(own: Mapping[FlatFragment, Anchor], shared: Mapping[FlatFragment, Anchor]) -> float:
@@ -68,5 +69,6 @@ def corrections(merges: Iterable[Record], share: float) -> tuple[Term, ...]:
 
 
 def _minus(own: Tensor, shared: Tensor) -> Tensor:
+    shared = shared.to(own.device)
     # Both may have the same infinities, as in masks.
     return (own - shared).masked_fill_(own == shared, 0.0)

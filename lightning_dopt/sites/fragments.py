@@ -18,6 +18,7 @@ from lightning_dopt.compress import Int8
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.packing import Packing
+from lightning_dopt.engine import staging
 from lightning_dopt.flat.slots import Field, middle
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Sync
@@ -102,28 +103,29 @@ class StoredPiece:
         return key(seed, self.start)
 
     def zeros(self) -> Tensor:
-        """Return a vector of zeros with the length of this piece."""
-        return torch.zeros(self.numel, dtype=self.fragment.dtype, device="cpu")
+        """Return a vector of zeros with the length of this piece, where the fragment's state is."""
+        return torch.zeros(self.numel, dtype=self.fragment.dtype, device=self.fragment.state_device)
 
     def release(self) -> None:
         """Give freed memory back to the system, if the piece is large. The allocator would otherwise keep it."""
-        if self._dense_bytes > LARGEST / 4:
+        if self._dense_bytes > LARGEST / 4 and self.fragment.state_device.type == "cpu":
             release_freed_memory()
 
     def encode(self, values: Tensor, step: int, site: int, mean: bool = False) -> Tensor:
-        """Return the message of the site with this number, or a mean, which is the same whoever computes it."""
+        """Return the message of the site with this number, or a mean, in CPU memory."""
         packing = self.packing
         if mean:
             packing = self._mean_packing
             site = -1
         if packing is None:
-            return values.clone().view(torch.uint8)
+            return values.to("cpu", copy=True).view(torch.uint8)
         seed = self.seed(step)
-        return packing.encode(values, seed, key(seed, site))
+        return packing.encode(values, seed, key(seed, site)).cpu()
 
     def decode_add(self, message: Tensor, step: int, out: Tensor, weight: float, mean: bool = False) -> None:
         """Add ``weight`` times a message or a mean to ``out``."""
         packing = self._mean_packing if mean else self.packing
+        message = staging.to(message, out.device)
         if packing is None:
             out.add_(message.view(out.dtype), alpha=weight)
         else:
@@ -158,6 +160,8 @@ class FlatFragment:
         """The facts about this site that the sync needs to shape its changes."""
         self.device = torch.device("cpu")
         """The device on which this site trains. Changes are shaped there, which is most of the arithmetic of a round."""
+        self.state_device = torch.device("cpu")
+        """The device on which messages are decoded. The run's anchor moves there before it is next sent."""
         self.slot: int | None = None
         """Which quarter of the model it is, or travels with, if the rounds fit the link."""
         self.fields: list[Field] = []
@@ -247,10 +251,10 @@ class FlatFragment:
         elements = min(max(elements, 1), LARGEST)
         return math.ceil(elements / BLOCK) * BLOCK
 
-    def flatten(self, tensors: Mapping[str, Tensor]) -> Tensor:
+    def flatten(self, tensors: Mapping[str, Tensor], device: torch.device | str = "cpu") -> Tensor:
         """Return the vector of its tensors. Variances of BatchNorm become second moments, which can be averaged."""
-        flat = torch.empty(self.numel, dtype=self.dtype, device="cpu")
-        views = {field.name: field.of(flat).copy_(tensors[field.name]) for field in self.fields}
+        flat = torch.empty(self.numel, dtype=self.dtype, device=device)
+        views = {field.name: staging.copy(field.of(flat), tensors[field.name]) for field in self.fields}
         for variance, mean in self._moments:
             views[variance].addcmul_(views[mean], views[mean])
         return flat

@@ -86,7 +86,8 @@ class Heartbeats:
                 await self.look()
                 await self.withdraw(keep=name)  # after the write, so that a listing always finds one
             else:
-                self._last.clear()
+                if self.folder == ALIVE:  # no listing follows, and old ones would show all others as dead
+                    self._last.clear()
                 await self.withdraw()
             due = max(due + seconds, now())
             await asyncio.sleep(due - now())

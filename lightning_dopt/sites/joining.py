@@ -302,7 +302,10 @@ def check_model(client: Client, run: Mapping[str, Any], own: Mapping[str, Any]) 
         theirs = run["shapes"].get(name, "not trained")
         mine = own["shapes"].get(name, "not trained")
         if theirs != mine:
-            raise RefusalError(f"{url}: the run has a different model: {name!r} is {theirs} there and {mine} here")
+            raise RefusalError(
+                f"{url}: the run has a different model: {name!r} is {theirs} there and {mine} here; train the run's model, "
+                "or start a new run with another address or --dir"
+            )
     _compare_frozen(url, run, own)
     if any(run[part] != own[part] for part in ("dtype", "fragments", "pieces")):
         raise RefusalError(

@@ -36,7 +36,7 @@ def check_plan(plan: Plan) -> None:
     check_elastic(plan, OWNER, robust=True, back_to_back=True)
     if plan.state_dtype != "float32":
         raise RefusalError(
-            f"{OWNER}(plan=...): state_dtype={plan.state_dtype!r}: machines keep this state on the host; use 'float32'"
+            f"{OWNER}(plan=...): state_dtype={plan.state_dtype!r}: machines share this state; use 'float32'"
         )
     for sync in plan:
         compressor, _ = as_compressor(sync.codec)

@@ -2,31 +2,36 @@
 
 from __future__ import annotations
 
-import asyncio
-import copy
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Protocol
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Protocol, TypeVar
 
+import torch
 from torch import Tensor
 
 from lightning_dopt._utils.profiling import phase
-from lightning_dopt.engine import own_steps
+from lightning_dopt.engine import own_steps, staging
 from lightning_dopt.outer.bounded import Peaks
-from lightning_dopt.sync.apply import Replace
+from lightning_dopt.sync.apply import Rebase, Replace
 
 from .anchors import Anchor
 from .fragments import FlatFragment
 from .layout import Round
+
+T = TypeVar("T")
 
 
 class SiteWeights(Protocol):
     """The live tensors of a site, however they are spread over its ranks."""
 
     async def read(self, names: Sequence[str]) -> Mapping[str, Tensor]:
-        """Return whole tensors."""
+        """Return whole tensors in CPU memory."""
+
+    async def use(self, names: Sequence[str], function: Callable[[Mapping[str, Tensor]], T], changes: bool) -> T:
+        """Call a function with whole parameters, which stay on their device. With ``changes`` it may change them in place."""
 
     async def write(self, tensors: Mapping[str, Tensor]) -> None:
         """Overwrite tensors."""
@@ -90,17 +95,17 @@ class Live:
         self.work |= {fragment: FragmentWork() for fragment in fragments}
         return work
 
-    def give_back(self, fragments: Sequence[FlatFragment], taken: FragmentWork) -> None:
-        """Undo :meth:`take_work` for a change that is still in the live tensors."""
-        for fragment in fragments:
-            work = self.work[fragment]
+    def give_back(self, anchors: Iterable[Anchor], taken: FragmentWork, sent: Mapping[FlatFragment, Tensor]) -> None:
+        """Undo :meth:`take_work` for a change that is still in the live tensors. ``sent`` has their values at that time."""
+        for anchor in anchors:
+            work = self.work[anchor.fragment]
             work.samples += taken.samples
             work.steps += taken.steps
             work.written |= taken.written
-        # Only the first fragment's is known. A change of the others is treated a second time, within the rule's bound.
-        if taken.treated is not None:
-            self.work[fragments[0]].treated = taken.treated
-            self.work[fragments[0]].treated_steps = taken.treated_steps
+            # Without the sent values the change is treated a second time, within the rule's bound.
+            if taken.treated_steps and anchor.fragment in sent and not anchor.fragment.buffers:
+                work.treated = (anchor.values - sent[anchor.fragment].to(anchor.values.device)).to(own_steps.DTYPE)
+                work.treated_steps = taken.treated_steps
 
     async def own_steps(self, anchors: Iterable[Anchor], due: Round) -> None:
         """Before a round is sent, let fragments that are not in flight take their own outer steps, if due."""
@@ -108,22 +113,34 @@ class Live:
             fragment = anchor.fragment
             work = self.work[fragment]
             sync = fragment.sync_in(due.period, signs=False)
-            steps = work.steps - work.treated_steps
-            if work.written or not own_steps.is_due(sync, fragment.sender, steps, leaves=fragment in due.fragments):
+            leaves = fragment in due.fragments
+            if work.written or not own_steps.is_due(sync, fragment.sender, work.steps - work.treated_steps, leaves):
                 continue
             if work.treated is None:
                 work.treated = own_steps.no_change(anchor.values)
-            values = await self.read(fragment)
-            vectors = (anchor.values, values, work.treated)
-            await asyncio.to_thread(
-                own_steps.take, sync, fragment.sender, fragment.fields, *vectors, self.peaks, due.step, fragment.device
+            work.treated = work.treated.to(anchor.values.device)
+            take = partial(
+                own_steps.take,
+                sync,
+                fragment.sender,
+                fragment.fields,
+                anchor.values,
+                treated=work.treated,
+                peaks=self.peaks,
+                step=due.step,
+                device=fragment.device,
+                leaves=leaves,
             )
+            await self.weights.use(fragment.names, take, changes=True)
             work.treated_steps = work.steps
-            await self.write(fragment, values)
+            if leaves:
+                work.treated = None
 
-    async def read(self, fragment: FlatFragment) -> Tensor:
+    async def read(self, fragment: FlatFragment, device: torch.device | str = "cpu") -> Tensor:
         """Return a copy of the values of a fragment."""
-        return fragment.flatten(await self.weights.read(fragment.names))
+        if fragment.buffers:
+            return fragment.flatten(await self.weights.read(fragment.names))
+        return await self.weights.use(fragment.names, partial(fragment.flatten, device=device), changes=False)
 
     async def write(self, fragment: FlatFragment, values: Tensor) -> None:
         """Overwrite the values of a fragment."""
@@ -141,12 +158,14 @@ class Live:
         if not keeps_steps:
             anchor.clear_feedback()
         if not keeps_steps or isinstance(fragment.merge, Replace):
-            values = anchor.values
+            await self.write(fragment, anchor.values)
+        elif type(fragment.merge) is Rebase and sent is not None:
+            await self.weights.use(fragment.names, partial(_rebase, anchor, sent), changes=True)
         else:
-            values = await self.read(fragment)
+            values = await self.read(fragment, anchor.values.device)
             with phase("merge"):
                 fragment.merge(values, anchor.values, sent)
-        await self.write(fragment, values)
+            await self.write(fragment, values)
 
     async def restart(self, anchors: Mapping[FlatFragment, Anchor]) -> None:
         """Continue from the anchors, after the run has moved on without this site."""
@@ -164,7 +183,8 @@ class Live:
         self.work[fragment] = FragmentWork(kept * work.samples, math.ceil(kept * work.steps))
         values = anchor.values
         if kept and not fragment.buffers:
-            values = (await self.read(fragment)).sub_(before).mul_(kept).add_(anchor.values)
+            steps = (await self.read(fragment, before.device)).sub_(before)
+            values = steps.mul_(kept).add_(anchor.values.to(before.device))
         await self.write(fragment, values)
 
     async def reset(self, anchors: Mapping[FlatFragment, Anchor]) -> None:
@@ -184,10 +204,9 @@ class Live:
             live = dict(await self.weights.read(fragment.names))
         if copies or copies_live:
             live = {name: tensor.clone() for name, tensor in live.items()}
-        residuals = dict(anchor.residuals)
-        if copies:
-            residuals = {name: tensor.clone() for name, tensor in residuals.items()}
-            work = copy.deepcopy(work)
+        residuals = {name: tensor.to("cpu", copy=copies) for name, tensor in anchor.residuals.items()}
+        if work.treated is not None:
+            work = replace(work, treated=work.treated.to("cpu", copy=copies))
         peaks = {name: self.peaks[name].cpu() for name in fragment.names if name in self.peaks}
         return {"live": live or None, "residuals": residuals, "peaks": peaks, **vars(work)}
 
@@ -202,6 +221,14 @@ class Live:
         for name, residual in anchor.residuals.items():
             residual.copy_(saved["residuals"][name])
         await self.weights.write(saved["live"] or fragment.tensors(anchor.values))
+
+
+def _rebase(anchor: Anchor, sent: Tensor, live: Mapping[str, Tensor]) -> None:
+    """Apply :class:`Rebase` to the live tensors in place. Only the difference goes to their device."""
+    with phase("merge"):
+        for field in anchor.fragment.fields:
+            weights = live[field.name]
+            weights.add_(staging.to(field.of(anchor.values), weights.device, minus=field.of(sent)))
 
 
 def tensors_of(anchors: Mapping[FlatFragment, Anchor]) -> dict[str, Tensor]:

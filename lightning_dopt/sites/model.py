@@ -6,7 +6,6 @@ import json
 import math
 import sys
 from collections.abc import Callable, Mapping
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -165,12 +164,11 @@ def _lookup(models: list[dict[str, Any]], start: Callable[[], nn.Module] | None)
     if start is None:
         return pretrained.from_transformers(models, download=True)
 
-    @cache
     def weights() -> Mapping[str, Tensor]:
         module = start()
         return dict(getattr(module, "pretrained_weights", module.state_dict)())
 
-    return lambda name: weights().get(name)
+    return pretrained.from_mapping(weights)
 
 
 def _layout(run: Mapping[str, Any], model: Mapping[str, Any]) -> Layout | None:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Literal, get_args
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float, check_int
+from lightning_dopt.engine.placement import Offload, check_offload
 from lightning_dopt.errors import RefusalError
 from lightning_dopt_command.store import weights
 from lightning_dopt_command.store.log import NAME, SECRET
@@ -37,6 +38,7 @@ class SiteOptions:
     folder: Path | None = None
     """The machine's folder under ``dopt host`` and ``dopt join``. The site keeps a copy of the model there."""
     weight: Weight = None
+    offload: Offload = "auto"
 
     def __post_init__(self) -> None:
         _check_name("name", self.name)
@@ -54,6 +56,7 @@ class SiteOptions:
             check_int(OWNER, "shares", self.shares, 1)
         check_choice(OWNER, "averaging", self.averaging, get_args(Averaging))
         check_flag(OWNER, "pace", self.pace)
+        check_offload(OWNER, self.offload)
         object.__setattr__(self, "weight", weights.parse(self.weight, f"{OWNER}: weight="))
         if self.closer is not None and self.averaging == "pieces":
             raise RefusalError(

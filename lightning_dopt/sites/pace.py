@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from statistics import median, median_high
 
 from lightning_dopt.sync.ladder import BITS, FRAGMENTS, INTERVALS
 from lightning_dopt_command.store import log
+from lightning_dopt_command.store.client import now
 from lightning_dopt_command.store.log import Offer, at, read_record
 
 from . import data_sets, fitting
@@ -60,7 +62,9 @@ class Pace:
         self.requests: deque[float] = deque(maxlen=3)
         """Seconds of this site's last small requests."""
         self.encoding = 0.0
-        """Seconds for which it has encoded its last change."""
+        """Seconds for which it has encoded its last change, in the background."""
+        self._stalls: deque[float] = deque(maxlen=2)
+        """Seconds for which training has waited for the arithmetic of the last send and the last apply."""
         self.byte_seconds = 0.0
         """Seconds for which a byte of its last change has kept the link busy, without the time of the requests."""
         self.is_alone = False
@@ -88,6 +92,18 @@ class Pace:
         """Note the time of an optimizer step."""
         self._seconds.append(seconds)
 
+    @contextmanager
+    def computing(self) -> Iterator[None]:
+        """Time arithmetic of a round that training waits for."""
+        began = now()
+        yield
+        self._stalls.append(now() - began)
+
+    @property
+    def computing_seconds(self) -> float:
+        """Seconds that the arithmetic of the last round has taken, during training and while it waited."""
+        return self.encoding + sum(self._stalls)
+
     @property
     def has_stepped(self) -> bool:
         """Whether this site has taken a step since it joined."""
@@ -106,6 +122,12 @@ class Pace:
         """Whether this site is slow, and offers before each step in the rounds that the run reaches during that step."""
         is_paced = self.member.layout.fitted and self.member.options.pace
         return is_paced and 1.0 < self._stride <= fitting.SLOWEST
+
+    @property
+    def is_left_behind(self) -> bool:
+        """Whether this site is known to be so slow that no round waits for it."""
+        is_paced = self.member.layout.fitted and self.member.options.pace
+        return is_paced and self._stride > fitting.SLOWEST and len(self._seconds) >= _SURE_STEPS
 
     @property
     def stride(self) -> int:
@@ -154,7 +176,7 @@ class Pace:
         """Add to an offer the times that fitted rounds follow."""
         # On a link that keeps failing, any round may meet an interruption, and training should continue through it.
         delay = max(self._latency, self.client.interruption())
-        latency, transfer, encoding = (round(time, 6) for time in (delay, self._transfer, self.encoding))
+        latency, transfer, encoding = (round(time, 6) for time in (delay, self._transfer, self.computing_seconds))
         return replace(offer, latency=latency, transfer=transfer, encoding=encoding)
 
     def timing(self) -> Timing:
@@ -240,7 +262,7 @@ class Pace:
         """Advise a smaller batch, once, when this site has been slower than the fastest for long enough."""
         if self._slow_rounds >= ADVICE_ROUNDS:
             return
-        if ratio > fitting.SLOWEST and len(self._seconds) >= _SURE_STEPS:
+        if self.is_left_behind:
             # Such a site takes part in few rounds, so it is told at once.
             self._slow_rounds = ADVICE_ROUNDS
         elif ratio >= ADVICE_FACTOR:
@@ -250,11 +272,12 @@ class Pace:
         if self._slow_rounds < ADVICE_ROUNDS:
             return
         slower = f"its steps take {ratio:.1f} times as long as those of the fastest machine"
-        batch = f"give it 1/{round(ratio)} of its batch size"
         if ratio > fitting.SLOWEST:
-            self.client.warn(f"{slower}, so no round waits for it, and it adds nothing; {batch}")
+            self.client.warn(f"{slower}, so no round waits for it, and it adds nothing; let it leave the run")
         else:
-            self.client.say(f"{slower}, so it skips some; to keep its changes fresh, {batch}")
+            self.client.say(
+                f"{slower}, so it skips some; to keep its changes fresh, give it 1/{round(ratio)} of its batch size"
+            )
 
     def falls_behind(self) -> None:
         """Ask for longer rounds, unless they would not help, or would cost the run more than this site adds."""

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_dopt._utils.names import plain_name
 from lightning_dopt.errors import RefusalError
 
 Lookup = Callable[[str], Tensor | None]
@@ -25,6 +26,7 @@ def reference(values: Tensor, name: str, lookup: Lookup) -> list[str] | None:
     given = lookup(name)
     if given is None or given.shape != values.shape or not (given.is_floating_point() and values.is_floating_point()):
         return None
+    values = values.cpu()
     for dtype in (given.dtype, torch.float32, torch.bfloat16, torch.float16):
         if torch.equal(given.to("cpu", dtype).to(values.dtype), values):
             return [str(dtype).removeprefix("torch."), _digest(given.to("cpu", dtype))]
@@ -60,6 +62,12 @@ def _digest(values: Tensor) -> str:
     return hashlib.sha256(values.detach().contiguous().view(-1).view(torch.uint8).numpy().data).hexdigest()
 
 
+def from_mapping(load: Callable[[], Mapping[str, Tensor]]) -> Lookup:
+    """Return the lookup in weights that are loaded when the first one is asked for."""
+    weights = cache(lambda: {plain_name(name): values for name, values in load().items()})
+    return lambda name: weights().get(plain_name(name))
+
+
 def from_transformers(models: Sequence[Mapping[str, Any]], download: bool) -> Lookup:
     """Return the lookup in models of ``transformers``, each with its ``prefix``, ``class``, ``name`` and ``revision``."""
 
@@ -84,10 +92,12 @@ def from_transformers(models: Sequence[Mapping[str, Any]], download: bool) -> Lo
         is_adapter = "lora_" in name or "modules_to_save" in name
         if is_adapter:
             return None
+        name = plain_name(name)
         for number, about in enumerate(models):
-            if name.startswith(about["prefix"]):
+            prefix = plain_name(about["prefix"])
+            if name.startswith(prefix):
                 # peft moves the weights of an adapted layer into its `base_layer`.
-                original_name = name.removeprefix(about["prefix"]).replace(".base_layer.", ".")
+                original_name = name.removeprefix(prefix).replace(".base_layer.", ".")
                 return weights(number).get(original_name)
         return None
 

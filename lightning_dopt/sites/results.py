@@ -72,7 +72,9 @@ class Result:
             return
         if not self.directions:
             for fragment in self.round.fragments:
-                self.directions[fragment] = torch.empty(fragment.numel, dtype=fragment.dtype, device="cpu")
+                self.directions[fragment] = torch.empty(
+                    fragment.numel, dtype=fragment.dtype, device=fragment.state_device
+                )
         if self.record.means:
             await self._from_means()
         else:

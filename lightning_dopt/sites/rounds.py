@@ -136,11 +136,16 @@ class StoreRounds:
             self.pending.append(PendingRound(fragments, FragmentWork(), None, outcome))
             return
 
-        await self._own_steps(due)
-        work = self._take_work(due)
-        offer = self._offer(due, work, fingerprint(self.history.anchors[fragment] for fragment in fragments))
-        # These are copies, since training continues while they are encoded.
-        values = {fragment: await self.live.read(fragment) for fragment in fragments}
+        with self.pace.computing():
+            await self._own_steps(due)
+            work = self._take_work(due)
+            anchors = [self.history.anchors[fragment] for fragment in fragments]
+            # These are copies, since training continues while they are encoded.
+            values = {
+                anchor.fragment: await self.live.read(anchor.fragment, anchor.values.device) for anchor in anchors
+            }
+            anchor_values = fingerprint(anchors)
+        offer = self._offer(due, work, anchor_values)
         sent = {fragment: flat for fragment, flat in values.items() if fragment.merge.needs_sent}
         offer = replace(offer, still=self.freezing.still(values, self.history.anchors))
         if not self.ended:
@@ -150,12 +155,13 @@ class StoreRounds:
         self.pending.append(PendingRound(fragments, work, sent, self._start(offer, values), offer.still))
 
     async def _own_steps(self, due: Round) -> None:
-        # The last change of a run is averaged as it is.
-        if self.ended and self.counter.step < due.step:
-            return
         in_flight = {fragment for pending in self.pending for fragment in pending.fragments}
-        anchors = self.history.anchors
-        await self.live.own_steps([anchors[fragment] for fragment in anchors if fragment not in in_flight], due)
+        at_rest = [anchor for fragment, anchor in self.history.anchors.items() if fragment not in in_flight]
+        for anchor in at_rest:
+            anchor.move_to(anchor.fragment.state_device)
+        # The last change of a run is averaged as it is.
+        if not (self.ended and self.counter.step < due.step):
+            await self.live.own_steps(at_rest, due)
 
     def _take_work(self, due: Round) -> FragmentWork:
         work = self.live.take_work(due.fragments)
@@ -234,10 +240,11 @@ class StoreRounds:
         # This comes before the outer step, since it may copy the old anchors.
         sent = self._values_at_send(pending)
         before_merge = self._anchors_before_merge(pending, record)
-        stepped = await self.patience.for_a_round(history.apply(record, outcome.result, compare=True))
-        if stepped:
-            for fragment in pending.fragments:
+        with self.pace.computing():
+            stepped = await self.patience.for_a_round(history.apply(record, outcome.result, compare=True))
+            for fragment in pending.fragments if stepped else ():
                 await self.live.merge(history.anchors[fragment], sent.get(fragment), keeps_steps)
+        if stepped:
             await self.snapshots.follow_order()
 
         # A site that was late, or that has loaded a snapshot instead of taking the step, may be behind the run.
@@ -323,7 +330,9 @@ class StoreRounds:
             await self.patience.for_a_round(self.pending[-1].outcome)
         while self.pending:
             pending = self.pending.pop()
-            self.live.give_back(pending.fragments, pending.work)
+            # A snapshot from before their addition may have taken the place of some anchors.
+            anchors = [anchor for fragment, anchor in self.history.anchors.items() if fragment in pending.fragments]
+            self.live.give_back(anchors, pending.work, pending.sent or {})
 
     def _announce_rung(self) -> None:
         """Tell the user when fitted rounds get another length or other bits."""

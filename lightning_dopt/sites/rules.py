@@ -42,6 +42,8 @@ class Rules:
     """Whether epochs divide the samplers of the script too."""
     agrees_on_lengths: bool
     """Whether the machines that start an epoch together tell each other the length of their data."""
+    has_plain_names: bool
+    """Whether the names of tensors leave out wrappers, such as that of ``torch.compile``."""
     checks_itself: bool
     shares_evaluations: bool
     """Whether the Trainer of transformers has the same metrics and the same best model on all machines."""
@@ -68,6 +70,7 @@ class Rules:
             hides_texts=run_format >= 4,
             divides_any_order=run_format >= 4,
             agrees_on_lengths=run_format >= 4,
+            has_plain_names=run_format >= 4,
             checks_itself=run_format >= 4 and has_launcher,
             shares_evaluations=run_format >= 4 and has_launcher,
         )

@@ -209,10 +209,11 @@ class Site:
         """Skip the steps that this site has no time for, but never the step ``until``. Return their number."""
         return self.mode.skip(until)
 
-    def stepped(self, seconds: float) -> None:
-        """Count an optimizer step, and the time that it took."""
+    def stepped(self, seconds: float | None = None) -> None:
+        """Count an optimizer step. If its time is not known yet, tell :meth:`Pace.stepped` before the next sync."""
         self.counter.step += 1
-        self.pace.stepped(seconds)
+        if seconds is not None:
+            self.pace.stepped(seconds)
         self.live.stepped()
 
     def trained(self, samples: float, loss: float = math.nan) -> None:

@@ -44,7 +44,7 @@ def decode_add(piece: StoredPiece, offer: Offer, message: Tensor, out: Tensor, w
     if not spared:
         piece.of(offer).decode_add(message, offer.step, out, weight)
         return
-    values = piece.zeros()
+    values = torch.zeros_like(out)
     piece.of(offer).decode_add(message, offer.step, values, weight)
     for span in spared:
         values[span] = 0.0

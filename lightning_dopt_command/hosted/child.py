@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import time
 from collections.abc import Mapping, Sequence
 
@@ -35,7 +37,9 @@ class Child:
         watch = [sys.executable, guard.__file__]
         self._guard = subprocess.Popen(watch, stdin=subprocess.PIPE, bufsize=0, pass_fds=[lock], start_new_session=True)
         try:
-            self._process = subprocess.Popen(command, env=environment, start_new_session=True)
+            self._process = subprocess.Popen(
+                _with_program(command, environment), env=environment, start_new_session=True
+            )
         except OSError as error:
             self._guard.communicate()
             raise as_refusal(OSError(f"cannot run {command[0]}: {error.strerror}")) from error
@@ -81,3 +85,10 @@ class Child:
                 return False
             await asyncio.sleep(2 * TICK)
         return True
+
+
+def _with_program(command: Sequence[str], environment: Mapping[str, str]) -> list[str]:
+    """Find a program beside this one if the path lacks it, as when the user has not activated the environment."""
+    if shutil.which(command[0], path=environment.get("PATH")) is not None:
+        return list(command)
+    return [shutil.which(command[0], path=sysconfig.get_path("scripts")) or command[0], *command[1:]]

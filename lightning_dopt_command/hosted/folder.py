@@ -7,6 +7,9 @@
     joined          touched by the training process once it has joined the run
     progress.json   the number of fits that the command has had, and the stage of the last
     unfinished      left by a command that has trained, and has then failed or was interrupted
+    logs            names the folder with the logs of ``dopt fit``
+    first-steps     left by a command that has ended in its first two steps
+    lacked-memory   left by a command that has run out of memory
     restart/        the checkpoint from which a restarted command resumes
     runs/<n>/       own/ and restart/ of the n-th fit, from the second on
     own/            the training process's own copy of the model

@@ -15,7 +15,7 @@ from lightning_dopt_command.relay import layout, messages
 from lightning_dopt_command.relay.roster import Roster
 from lightning_dopt_command.relay.switchboard import Switchboard
 from lightning_dopt_command.store import log, places
-from lightning_dopt_command.store.host import needs, repair, server
+from lightning_dopt_command.store.host import false_start, needs, repair, server
 
 INVITATION = "invitation"
 FOUNDER = f"{places.OBJECTS}/founder"
@@ -35,6 +35,8 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
         OSError: the port cannot be opened.
     """
     inside = addresses.from_inside(options.bind)
+    if options.command and false_start.remove(folder.path):
+        launcher.say("the last command has ended before its first round, so the run starts from the beginning")
     _keep_kind_of_run(options, folder)
     launcher.is_lockstep = options.lockstep
     if repaired := await repair.repair(folder.path):
@@ -73,9 +75,8 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
         roster.is_closed = True
         await host_end.announce(place, progress.fits)
         if progress.fits:
-            await _linger(
-                service, switchboard, folder, launcher, has_failed=bool(status) and progress.stage == "training"
-            )
+            has_failed = bool(status) and progress.stage in ("training", "too large")
+            await _linger(service, switchboard, folder, launcher, has_failed)
         else:
             await _let_others_notice(service, folder, launcher)
         return status

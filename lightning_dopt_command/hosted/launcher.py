@@ -152,6 +152,12 @@ class Launcher:
             return False
         if status == 0:
             return False
+        if progress.stage == "too large":
+            self.say(
+                "the command has run out of memory in its first steps, and will not be restarted; lower the batch size or "
+                "train fewer weights, and start it again with the same invitation"
+            )
+            return False
         if progress.stage != "training":
             when = "on invalid input in" if progress.stage == "refused" else "after"
             self.say(f"the command has {_how(status)} {when} fit {progress.fits}, and will not be restarted")

@@ -17,6 +17,7 @@ from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.overview.facts import Overview, overview_of
 from lightning_dopt_command.overview.ranks import RankedRun
 from lightning_dopt_command.store import client, log, places, series, status
+from lightning_dopt_command.store.host import locks
 
 RUN_HELP = f"a folder with logs of `dopt fit`, such as runs/llm_finetune; {status.RUN_HELP}"
 _KEY = re.compile(r"[\w-]+/\d+")
@@ -108,10 +109,10 @@ class Stored:
         except status.NoRunError:
             if not places.is_hosted(self._address) or self._selected not in (None, 1):
                 raise
-            return Overview(
-                self.name,
-                notes=["Training has not started yet; the command may be loading, or waiting for --machines."],
-            )
+            note = "Training has not started yet; the command may be loading, or waiting for --machines."
+            if locks.has_stopped(Path(self._address).expanduser()):
+                note = "The host has ended before training began; its output says why."
+            return Overview(self.name, notes=[note])
         runs = await series.count(reader)
         if self._selected is None and runs > series.number_of(reader.store):  # the next fit has begun
             await self.close()

@@ -20,6 +20,8 @@ from lightning_dopt_command.store.stores import Store, check_url, open_store
 
 MACHINE, OBJECTS, OWN = "machine.json", "objects", "own"
 """Entries of a machine's folder."""
+LOGS = "logs"
+"""The file in it with the folder in which ``dopt fit`` has last saved its configuration."""
 _LONGEST_FILE = 65_536
 """Bytes of a file with an invitation."""
 

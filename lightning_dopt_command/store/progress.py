@@ -15,8 +15,12 @@ from lightning_dopt_command import atomic
 FILE = "progress.json"
 UNFINISHED = "unfinished"
 """A file that the launcher leaves if its command has trained, but has not come to its end."""
+FIRST_STEPS = "first-steps"
+"""A file that is there from the start of a fit until its second step has ended, which is the first with the optimizer's state."""
+LACKED_MEMORY = "lacked-memory"
+"""A file that a command leaves if it has run out of memory."""
 
-Stage = Literal["starting", "training", "finished", "refused"]
+Stage = Literal["starting", "training", "finished", "refused", "too large"]
 
 
 @dataclass

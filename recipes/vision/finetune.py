@@ -26,6 +26,7 @@ from .._common.classifier import Classifier
 from .._common.data_sharing import on_every_rank
 from .._common.errors import InputError
 from .._common.length import AVERAGING
+from .._common.loss_log import log_loss
 from .._common.rates import planned_factor, rate_factor
 from ..predictions import Inputs
 from . import network, optimizers
@@ -277,7 +278,7 @@ class Finetune(Classifier):
         """Mean cross-entropy of one batch."""
         images, targets = self._mixed(batch[0], batch[1])
         loss = functional.cross_entropy(self(images), targets, label_smoothing=self.smoothing)
-        self.log("train/loss", loss, prog_bar=True)
+        log_loss(self, loss)
         return loss
 
     def _mixed(self, images: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:

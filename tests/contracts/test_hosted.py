@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 from functools import cache, partial
 from importlib.util import find_spec
 
@@ -44,9 +45,19 @@ def mock_gpu():
     yield from device_ranks(__name__, *more)
 
 
+def _on_the_device(script, machine):
+    """The first machine has its state on the device, and the second on the host."""
+    if not machine.number:
+        sys.modules["tests.support.pretended_gpu"].set_capacity(2**34)
+    torch.ops.far.races()
+    result = script(machine)
+    assert torch.ops.far.races() == []
+    return result
+
+
 def _hosted_job(_, script, folder, condition):
     del os.environ["LOCAL_RANK"]  # each machine is a job of its own
-    return hosted(script, folder, **CONDITIONS[condition], check=False)
+    return hosted(partial(_on_the_device, script), folder, **CONDITIONS[condition], check=False)
 
 
 @pytest.fixture
@@ -61,6 +72,9 @@ def run_hosted(request, tmp_path, condition, device):
             (outcomes,) = request.getfixturevalue("mock_gpu").run(_hosted_job, 1, device, script, tmp_path, condition)
         for outcome in outcomes:
             assert outcome.status == 0, outcome.said
+        if device != "cpu":
+            assert f" on {DEVICE}:0; offload=True" in outcomes[0].said
+            assert "in host memory, since" in outcomes[1].said
         stored = read_model(str(tmp_path / "objects"))["state_dict"]
         for outcome in outcomes:
             assert outcome.result.step == STEPS

@@ -281,16 +281,15 @@ def test_the_command_prints_its_cut_and_the_speed_of_the_link(chats: str, tmp_pa
     assert Path("adapter/adapter_model.safetensors").exists()
 
 
-def test_one_machine_names_the_split_if_the_model_does_not_fit(chats: str, tmp_path: Path, monkeypatch, capsys) -> None:
+def test_one_machine_names_the_split_if_the_model_does_not_fit(chats: str, tmp_path: Path, monkeypatch) -> None:
     name = save(tmp_path / "model")
 
     class Allocate(Callback):
         def on_train_start(self, *_) -> None:
             torch.empty(1 << 58)
 
-    with pytest.raises(RuntimeError):
+    with pytest.raises(RuntimeError, match=r"\nOut of memory: lower --data.batch_size .*llm/finetune_split`$"):
         finetune(name, chats, callbacks=[Allocate()])
-    assert re.search("Out of memory: .*llm/finetune_split", capsys.readouterr().err)
 
     monkeypatch.setattr("torch.cuda.device_count", lambda: 0)
     monkeypatch.setattr(memory, "_free_with_swap", memory.free_bytes)

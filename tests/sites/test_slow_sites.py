@@ -161,4 +161,4 @@ def test_a_site_that_is_far_too_slow_holds_nobody_up_and_is_told_so():
     assert have_one_model(run, sites)
     assert run.busy[0] > 0.95 * sites[0].ended_at
     assert rungs_of(run)[-1] == (2, 4)
-    assert sum("adds nothing; give it 1/50 of its batch size" in line for line in run.warnings) == 1
+    assert sum("adds nothing; let it leave the run" in line for line in run.warnings) == 1

@@ -175,7 +175,7 @@ def _fix_speed(machine, seconds):
 
     Pace.stepped = lambda pace, _: stepped(pace, seconds)
     Pace.travelled = lambda pace, *_, **__: setattr(pace, "_latency", 1e-6)
-    Pace.encoding = property(lambda pace: 0.0, lambda pace, _: None)
+    Pace.computing_seconds = 0.0
     Pace.keeps_up = note_offer
     closing.Timing.of = lambda length, sites, grace, upload=0.0: timing(length, sites, grace or 20.0)
     closing.head_starts = lambda place: 0.0

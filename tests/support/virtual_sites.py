@@ -53,6 +53,9 @@ class Tensors:
     async def read(self, names):
         return {name: self.tensors[name] for name in names}
 
+    async def use(self, names, function, changes):
+        return function(await self.read(names))
+
     async def write(self, tensors):
         for name, values in tensors.items():
             self.tensors[name].copy_(values)

@@ -188,6 +188,9 @@ class _Evaluation(DoptCLI):
     def _measure(self, command: str, kwargs: dict[str, Any]) -> None:
         self._hide_hints()
         file = self._request.output_file("", [".json"]) if self._request.output else None
+        # The classifiers of the recipes print a better table than Lightning's.
+        if command == "test" and hasattr(self.model, "test_report"):
+            kwargs["verbose"] = False
         results = getattr(self.trainer, command)(**kwargs)
         if file is not None and self.trainer.is_global_zero:
             metrics = {name.removeprefix("test/"): value for result in results for name, value in result.items()}

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import adapters
 from lightning_dopt.files import read_yaml
+from lightning_dopt_command.store import places
 
 _PACKAGE = "lightning_dopt.recipes"
 
@@ -94,14 +95,21 @@ def of_data(data: Any) -> Kind | None:
 
 
 def data_options(checkpoint: str, kind: Kind) -> dict[str, Any]:
-    """Return the options of the data module in the last fit of a run, if its logs lie next to its checkpoints."""
-    folder = Path(checkpoint).expanduser().parent
-    if folder.name != "checkpoints":
-        return {}
-    files = folder.parent.glob("version_*/config.yaml")
-    for file in sorted(files, key=lambda file: (len(file.parent.name), file), reverse=True):
+    """Return the options of the data module in the last fit of a run, if its configuration can be found."""
+    for file in _configurations(Path(checkpoint).expanduser()):
         config = read_yaml(file)
         is_of_fit = isinstance(config, dict) and not config.keys() & {"verbose", "return_predictions"}
         if is_of_fit and of_data(config.get("data")) == kind:
             return dict(config["data"].get("init_args", {}))
     return {}
+
+
+def _configurations(source: Path) -> list[Path]:
+    """Return the configurations in the logs of a hosted machine, or in those next to a checkpoint, the newest first."""
+    if os.path.isfile(source / places.LOGS):
+        file = Path((source / places.LOGS).read_text(encoding="utf-8"), "config.yaml")
+        return [file] if file.is_file() else []
+    if source.parent.name != "checkpoints":
+        return []
+    files = source.parent.parent.glob("version_*/config.yaml")
+    return sorted(files, key=lambda file: (len(file.parent.name), file), reverse=True)

@@ -64,7 +64,10 @@ class SentMessage:
         self.fragment = fragment
         self.places = places
         self.summaries = summaries
-        self.values = torch.zeros(fragment.numel if places is None else len(places), dtype=fragment.dtype, device="cpu")
+        length = fragment.numel if places is None else len(places)
+        self.values = torch.zeros(
+            length, dtype=fragment.dtype, device=fragment.state_device if places is None else "cpu"
+        )
         self.common: Tensor | None = None
         """The mean of the reports of its round, if that has any."""
 
@@ -74,7 +77,7 @@ class SentMessage:
             self.values[piece.start : piece.stop] = decoded
             return
         inside = (self.places >= piece.start) & (self.places < piece.stop)
-        self.values[inside] = decoded[self.places[inside] - piece.start]
+        self.values[inside] = decoded[self.places[inside] - piece.start].cpu()
 
 
 class SiteVariates(SiteFeature):
@@ -160,12 +163,12 @@ class SiteVariates(SiteFeature):
         classifier = self.variates.classifier_in(fragment.fields)
         if sent.places is None and classifier is not None:
             self._has_compared_classes = True
-            if opposes(classifier, sent.values, mean, own.weight * own.stretch):
+            if opposes(classifier, sent.values.cpu(), mean.cpu(), own.weight * own.stretch):
                 return True
-            sample = sent.values[places]
+            sample = sent.values[places].cpu()
         # The inner momentum of a slow machine lasts for more rounds.
         steps = min(offer.steps for offer in record.counted)
-        self.variates.evidence.add(fragment.names[0], sample, mean[places], max(steps, 1))
+        self.variates.evidence.add(fragment.names[0], sample, mean[places].cpu(), max(steps, 1))
         return float(self.variates.evidence.cosine) > THRESHOLD
 
     def _decide(self, sent: SentMessage, own: Offer, record: Record, mean: Tensor) -> None:

@@ -408,7 +408,9 @@ class ConsensusModel:
                 tensor.data = shaped(value, tensor)
 
         others = self._other_means()
-        distance, means = self._average(put_into_module)
+        # One rank without a sync, as at a site, has no weights besides the final ones.
+        is_alone = engine.world.size == 1 and not engine.plan.syncs
+        distance, means = self._average(put_into_module, without=range(len(engine.flat.lanes)) if is_alone else ())
         self.distance = float(distance)
         with torch.no_grad():
             for tensor, mean in others.items():

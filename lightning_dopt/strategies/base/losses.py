@@ -23,9 +23,14 @@ def loss_name(metrics: Mapping[str, Any], validation: bool) -> str | None:
     return min((name for name in names if is_of_validation(name) == validation), key=len, default=None)
 
 
+def is_scalar(value: Any) -> bool:
+    """Return whether a value is a number, or a tensor with one element."""
+    return isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1)
+
+
 def scalar(value: Any) -> float | None:
     """Return a number, or a tensor with one element, as a float; ``None`` for anything else."""
-    if isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1):
+    if is_scalar(value):
         return float(value)
     return None
 

@@ -6,7 +6,8 @@ steps is **assigned**. It is shared like a frozen weight that changes: all machi
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import TypeVar
 
 from torch import Tensor
 
@@ -14,6 +15,8 @@ from lightning_dopt.engine.equal import digests
 from lightning_dopt.flat.slots import STATISTICS
 from lightning_dopt.strategies.machine.leader import Leader
 from lightning_dopt.strategies.machine.tensors import local, shape_of
+
+T = TypeVar("T")
 
 
 class AssignedBuffers:
@@ -108,6 +111,10 @@ class AssignedBuffers:
         assigned = self._tensors.assigned
         live = await self._leader.read([name for name in names if name not in assigned])
         return {name: self._in_rounds[name] if name in assigned else live[name] for name in names}
+
+    async def use(self, names: Sequence[str], function: Callable[[Mapping[str, Tensor]], T], changes: bool) -> T:
+        """Call a function with parameters, none of which is assigned."""
+        return await self._leader.use(names, function, changes)
 
     async def write(self, tensors: Mapping[str, Tensor]) -> None:
         """Overwrite the tensors that are not assigned."""

@@ -8,16 +8,18 @@ from collections.abc import Iterable
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel
 
+from lightning_dopt.strategies.machine.names import TensorNames
+
 _SEPARATOR = "::"
 
 
-def averages_of(callbacks: Iterable[object], module: nn.Module) -> dict[str, Tensor]:
+def averages_of(callbacks: Iterable[object], module: nn.Module, named: TensorNames) -> dict[str, Tensor]:
     """Return the tensors of the callbacks' copies of a module, by names that are the same on all machines."""
     found: dict[str, Tensor] = {}
     counts: Counter[str] = Counter()
     for callback in callbacks:
         for value in vars(callback).values():
-            tensors = _tensors_of_copy(value, module)
+            tensors = named.of(_tensors_of_copy(value, module).items())
             if tensors:
                 kind = type(callback).__name__
                 found |= {f"{kind}.{counts[kind]}{_SEPARATOR}{name}": tensor for name, tensor in tensors.items()}

@@ -117,7 +117,7 @@ def _gather(
     state: Mapping[str, Any], tensors: SiteTensors, source: Pretrained
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return on rank 0 the values that must be stored, and references to those that are pretrained. Collective."""
-    names = {id(parameter): name for name, parameter in tensors.module.named_parameters()}
+    names = {id(parameter): name for name, parameter in tensors.named_parameters().items()}
     rest: dict[str, Any] = {}
     references: dict[str, Any] = {}
     for key, value in state.items():

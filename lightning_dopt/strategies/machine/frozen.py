@@ -30,8 +30,8 @@ class FrozenWeights:
         self._tensors = tensors
         self._moved = set(saved.get("moved", ()))
         present = tensors.present()
-        self._parameters = [name for name, _ in tensors.module.named_parameters() if name not in tensors.parameters]
-        codes = [name for name, buffer in tensors.module.named_buffers() if _has_codes(buffer)]
+        self._parameters = [name for name in tensors.named_parameters() if name not in tensors.parameters]
+        codes = [name for name, buffer in tensors.named.buffers(tensors.module).items() if _has_codes(buffer)]
         self._at_start = self._checksums([*self._parameters, *codes])
         self.digests: dict[str, int] = {}
         """The digest of each frozen weight, by name."""
@@ -44,7 +44,7 @@ class FrozenWeights:
                 if name not in codes:
                     total.update(name.encode())
                     total.update(data)
-        for name, quantized in _packed(tensors.module.state_dict()):
+        for name, quantized in _packed(tensors.named.of(tensors.module.state_dict().items())):
             self.digests[name] = zlib.crc32(_bytes(quantized.dequantize()))
         self.names = set(self._at_start)
         self.loaded = dict(self.digests)

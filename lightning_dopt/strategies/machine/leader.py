@@ -6,7 +6,7 @@ import asyncio
 import builtins
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
@@ -18,6 +18,7 @@ from torch import Tensor
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm import outside, plain
 from lightning_dopt.comm.mesh import Mesh
+from lightning_dopt.engine.side_stream import SideStream, has_streams
 from lightning_dopt.errors import Refusal, as_refusal
 from lightning_dopt.sites.background import EventLoopThread
 from lightning_dopt.strategies.machine.tensors import SiteTensors
@@ -37,6 +38,9 @@ class Leader:
 
     While rank 0 waits for the store it tells the others so every second, and no collective runs into its timeout.
 
+    On an accelerator all work of the protocol shares one side stream, in whichever thread it is launched. The training stream
+    and this one wait for each other only at the start and at the end of :meth:`run`.
+
     Args:
         timeout: Timeout of the group for orders.
         signaled: Whether this rank has got a signal to stop.
@@ -52,6 +56,13 @@ class Leader:
         self._mesh = Mesh(timeout, rank=dist.get_world_size())
         self._group = self._mesh.group("rank", "gloo", "site") if dist.get_world_size() > 1 else None
         self._signaled_at: float | None = None
+        self._side: SideStream | None = None
+
+    def use_device(self, device: torch.device) -> None:
+        """Give the protocol a stream on the device that trains, before it touches any tensor."""
+        if self.background is not None and has_streams(device):
+            self._side = SideStream(device)
+            self.background.prepare_threads(self._side.adopt_thread)
 
     def tell(self, *numbers: int) -> list[int]:
         """Return the numbers of rank 0. They are sent from CPU memory, so no rank waits for its device. Collective."""
@@ -105,7 +116,13 @@ class Leader:
             except Exception as error:
                 return None, error
 
-        result, error = self.background.run(outcome(), self._idle, self._every)
+        if self._side is not None:
+            self._side.follow()
+        try:
+            result, error = self.background.run(outcome(), self._idle, self._every)
+        finally:
+            if self._side is not None:
+                self._side.join()
         if error is not None:
             self._order("raise", _describe_error(error))
             raise error
@@ -126,6 +143,19 @@ class Leader:
         """Gather whole tensors from all ranks."""
         return await self._in_caller("read", list(names), partial(self.tensors.read, names))
 
+    async def use(self, names: Sequence[str], function: Callable[[Mapping[str, Tensor]], T], changes: bool) -> T:
+        """Call a function with whole tensors of rank 0. With ``changes``, all ranks get the values that it leaves in them."""
+
+        def call() -> T:
+            tensors = self.tensors.read(names, in_place=True)
+            result = function(tensors)
+            if changes:
+                self._order("write", list(names))
+                self.tensors.write(names, tensors)
+            return result
+
+        return await self._in_caller("read", list(names), call)
+
     async def write(self, tensors: Mapping[str, Tensor]) -> None:
         """Overwrite tensors on all ranks."""
         await self._in_caller("write", list(tensors), partial(self.tensors.write, list(tensors), tensors))
@@ -138,11 +168,13 @@ class Leader:
     async def _in_caller(self, order: str, names: list[str], function: Callable[[], T]) -> T:
         def call() -> T:
             self._order(order, names)
-            with phase(f"{order}_weights"):
-                return function()
+            with phase(f"{order}_weights"), nullcontext() if self._side is None else self._side.work():
+                result = function()
+            if self._side is not None:
+                self._side.join()  # for the functions of `call`, which run on the training stream
+            return result
 
-        assert self.background is not None
-        return await self.background.in_caller(call)
+        return await self.call(call)
 
     def _order(self, order: str, value: Any = None) -> None:
         if self._group is not None:

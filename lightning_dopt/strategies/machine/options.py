@@ -18,6 +18,7 @@ from lightning_dopt_command.store.stores import check_url
 
 _FOR_THE_MACHINE = frozenset(
     {
+        "offload",
         "timeout",
         "process_group_backend",
         "start_method",
@@ -31,12 +32,11 @@ _FOR_THE_MACHINE = frozenset(
 """Options of the ranks within one machine. They keep their meaning."""
 _ALREADY_SO: dict[str, tuple[Any, ...]] = {
     "evaluate": ("auto", "consensus", "anchor"),
-    "offload": ("auto", True, False),
     "shard_outer": (True, False),
     "last_round": (True,),
     "state_dtype": ("float32",),
 }
-"""Values that ask for what a site does anyway: it validates the run's model, and keeps that once, off the device."""
+"""Values that ask for what a site does anyway: it validates the run's model, and keeps that once."""
 
 
 def store_url(owner: str, url: str | Path | None) -> str:

@@ -68,7 +68,8 @@ class LengthNotice:
 
 
 def _epoch_in_words(calendar: Calendar, machines: int) -> str:
-    if not calendar.read:
+    ends_in_first_epoch = 0 < calendar.forecast.rate * calendar.last_step() < 0.99
+    if not calendar.read or ends_in_first_epoch:
         return ""
     if len(calendar.read) > 1:
         readers = f"{len(calendar.read)} different data sets, of which those that end sooner are repeated"

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-from functools import cache
 from typing import Any
 
 from torch import nn
 
-from lightning_dopt.sites.pretrained import from_transformers
+from lightning_dopt.sites.pretrained import from_mapping, from_transformers
 
 
 class Pretrained:
@@ -25,8 +24,7 @@ class Pretrained:
             self.models = _models(module)
             self.lookup = from_transformers(self.models, download=False)
         else:
-            weights = cache(hook)
-            self.lookup = lambda name: weights().get(name)
+            self.lookup = from_mapping(hook)
 
 
 def _models(module: nn.Module) -> list[dict[str, Any]]:

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from lightning_dopt._earlier import defaults
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.engine.device_clock import DeviceClock
 from lightning_dopt.engine.traits import ReplicaTraits
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.plan import Plan
@@ -42,6 +43,7 @@ from lightning_dopt.strategies.machine.frozen import FrozenWeights
 from lightning_dopt.strategies.machine.identity import DataNames
 from lightning_dopt.strategies.machine.leader import Leader
 from lightning_dopt.strategies.machine.loaders import SiteLoaders
+from lightning_dopt.strategies.machine.names import TensorNames
 from lightning_dopt.strategies.machine.position import SiteLoop
 from lightning_dopt.strategies.machine.rates import scheduled_share
 from lightning_dopt.strategies.machine.start import JoinedRun, SiteStart
@@ -55,6 +57,8 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Feature)
 
 GOODBYE_SECONDS = 5.0
+FIRST_STEPS = 2
+"""Steps after which training has taken all its memory. The first has no state of the optimizer yet."""
 
 
 class _SyncState(TypedDict):
@@ -103,6 +107,8 @@ class SiteRounds:
     writes: SiteWrites
     traits: ReplicaTraits
     account: StoreAccount
+    clock: DeviceClock
+    """Times the steps. Restart it after a pause, so that this site does not take itself for slow."""
     validation_number: int | None = None
     """Names the present validation alike on all machines, and grows; ``None`` if only this machine validates now."""
     has_last_model = False
@@ -137,9 +143,9 @@ class SiteRounds:
         self._next_sync = -1
         self._planned_step = -1
         """The step for which :meth:`before_step` has run."""
+        self._steps_taken = 0
         self._counted_step = -1
         """The last step that the protocol has been told of."""
-        self._counted_at = 0.0
         self.numbers: dict[str, float] = {}
         """The counts for logs, as of the last sync."""
 
@@ -197,9 +203,13 @@ class SiteRounds:
         loop = self.loop
         leader = self.leader
         self.account = StoreAccount(ledger)
-        self.tensors = leader.tensors = tensors = site_tensors(loop, saved or {})
+        named = TensorNames(self.rules.has_plain_names)
+        self.tensors = leader.tensors = tensors = site_tensors(loop, named, saved or {})
         self.assigned = AssignedBuffers(leader, (saved or {}).get("assigned", ()))
         layout = Layout(self.plan, tensors.parameters, tensors.buffers, tensors.dtype)
+        device = next(iter(self._trained().values())).device
+        leader.use_device(device)
+        self.clock = DeviceClock(device)
         self.follow_optimizers()
         end, estimate = loop.ends()
         start = SiteStart(loop, tensors, saved, self._started_at)
@@ -208,7 +218,7 @@ class SiteRounds:
         self._validation.takes_own = (saved or {}).get("validates_own", False)
         self.run(lambda: start.restore_live(self.assigned))
         self.writes = SiteWrites(self._trained().values())
-        self.traits = attach_traits(layout, loop, self._trained(), self.rules.first_edition)
+        self.traits = attach_traits(layout, loop, self._trained(), self.rules)
         self._closing.callback(lambda: self.traits.close())
         for kind in features_of(self.rules):
             self.features.append(kind(self, saved or {}))
@@ -225,6 +235,8 @@ class SiteRounds:
         self._joined_run, state = self.rewrite(join)
         self.active = True
         self.account.start_clock()
+        if leader.leads and not state["ended"]:
+            launcher.mark_first_steps(have_ended=False)
         if self._joined_run["stores_constants"]:
             self._store_constants()
         start.seed(self._joined_run, self.loaders, reseed)
@@ -250,7 +262,7 @@ class SiteRounds:
         self.writes.watch(self._trained().values())
         if self.leader.leads:
             self.traits.close()
-            self.traits = attach_traits(self.site.layout, self.loop, self._trained(), self.rules.first_edition)
+            self.traits = attach_traits(self.site.layout, self.loop, self._trained(), self.rules)
 
     def follow_optimizers(self) -> None:
         """Take the loop's present optimizers."""
@@ -321,17 +333,20 @@ class SiteRounds:
         steps = self.loop.step - self._counted_step
         if not steps:
             return 0
-        now = time.perf_counter()
+        self._counted_step = self.loop.step
         if self.leader.leads:
             for _ in range(steps):
-                self.site.stepped((now - self._counted_at) / steps)
-        self._counted_step = self.loop.step
-        self._counted_at = now
+                self.site.stepped()
+            self.clock.lap(steps)
+            self._report_times()
+            if self._steps_taken < FIRST_STEPS <= self._steps_taken + steps:
+                launcher.mark_first_steps(have_ended=True)
+        self._steps_taken += steps
         return steps
 
-    def paused(self, seconds: float) -> None:
-        """Leave a pause out of the time of the next step, so that this site does not take itself for slow."""
-        self._counted_at += seconds
+    def _report_times(self) -> None:
+        for seconds in self.clock.take():
+            self.site.pace.stepped(seconds)
 
     def _jump(self, steps: int) -> None:
         if steps > 0:
@@ -342,6 +357,9 @@ class SiteRounds:
 
     def _sync(self, on_leader: Callable[[], Coroutine[Any, Any, _SyncState]]) -> None:
         """Hand the work since the last sync to the protocol, wait for it, and follow its result. Collective."""
+        if self.leader.leads:
+            self.clock.wait()
+            self._report_times()
         self.tensors.check(may_freeze=self.rules.shares_whole_model)
         self.assigned.look()
         for feature in self.features:
@@ -405,7 +423,7 @@ class SiteRounds:
         self._validation.synced(state["model"])
         self._counted_step = self.loop.step
         # The wait for a round must not count as time of the next step, or the site would take itself for slow.
-        self._counted_at = time.perf_counter()
+        self.clock.restart()
         if state["ended"]:
             self.has_last_model = True
             for feature in self.features:
@@ -501,6 +519,7 @@ class SiteRounds:
         self._sync(self._finish_site)
         self.active = False
         if self.leader.leads:
+            launcher.mark_first_steps(have_ended=True)
             self.site.history.anchors.clear()  # the module holds them now, and the end of a fit copies it
         if not self.rules.shares_whole_model:
             self.frozen.warn_if_moved()

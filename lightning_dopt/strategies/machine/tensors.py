@@ -1,4 +1,4 @@
-"""The tensors of a module as whole tensors in the CPU memory of rank 0, whether ranks replicate or shard them."""
+"""The tensors of a module as whole tensors on rank 0, whether ranks replicate or shard them."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import distinct, has_mean, real
 from lightning_dopt.sites.options import OWNER
 from lightning_dopt.strategies.machine.averages import averages_of
+from lightning_dopt.strategies.machine.names import TensorNames
 
 HOST_COPIES = 3
 """Copies of the trained weights that rank 0 keeps: the shared model, outer momentum, and error feedback or a message."""
@@ -61,26 +62,32 @@ class SiteTensors:
 
     Args:
         module: The module, already on its devices.
+        named: Names its tensors.
         callbacks: The loop's callbacks, which may keep copies of the module.
         first_trained: The parameters that the run has begun with; ``None`` means those that are trainable now.
     """
 
     def __init__(
-        self, module: nn.Module, callbacks: Sequence[object] = (), first_trained: Collection[str] | None = None
+        self,
+        module: nn.Module,
+        named: TensorNames,
+        callbacks: Sequence[object] = (),
+        first_trained: Collection[str] | None = None,
     ) -> None:
         self.module = module
+        self.named = named
         self._callbacks = callbacks
         self.leads = dist.get_rank() == 0
         self._reshard()
-        saved = set(module.state_dict(keep_vars=True))
-        buffers = {n: b for n, b in module.named_buffers() if n in saved and has_mean(b)}
-        trained = {name: p for name, p in module.named_parameters() if p.requires_grad}
+        saved = set(named.state(module))
+        buffers = {n: b for n, b in named.buffers(module).items() if n in saved and has_mean(b)}
+        trained = {name: p for name, p in self.named_parameters().items() if p.requires_grad}
         if first_trained is not None:
-            trained = {name: p for name, p in module.named_parameters() if name in first_trained}
+            trained = {name: p for name, p in self.named_parameters().items() if name in first_trained}
         self.first_trained = list(trained)
         self.parameters = {name: shape_of(p) for name, p in trained.items()}
         self.buffers = {name: shape_of(b) for name, b in buffers.items()}
-        plain = {name: shape_of(p) for name, p in module.named_parameters() if is_plain(p)}
+        plain = {name: shape_of(p) for name, p in self.named_parameters().items() if is_plain(p)}
         self._shapes = plain | self.parameters | self.buffers
         double = any(local(p).dtype == torch.float64 for p in trained.values())
         self.dtype = torch.float64 if double else torch.float32
@@ -120,11 +127,15 @@ class SiteTensors:
     def present(self) -> dict[str, Tensor]:
         """Return the module's tensors by name; modules may replace their buffers in each forward pass."""
         self._reshard()
-        return {**dict(self.module.named_parameters()), **dict(self.module.named_buffers())}
+        return {**self.named_parameters(), **self.named.buffers(self.module)}
+
+    def named_parameters(self) -> dict[str, nn.Parameter]:
+        """Return all parameters of the module, also the frozen ones. Not collective."""
+        return self.named.parameters(self.module)
 
     def with_averages(self) -> dict[str, Tensor]:
         """Return the module's tensors, and those of the callbacks' copies of it."""
-        return self.present() | averages_of(self._callbacks, self.module)
+        return self.present() | averages_of(self._callbacks, self.module, self.named)
 
     def _holding(self, names: Iterable[str]) -> dict[str, Tensor]:
         present = self.present()
@@ -148,7 +159,7 @@ class SiteTensors:
     def resized(self) -> str | None:
         """Return the name of a tensor that is new, is gone or has another shape, if sites need it. Not collective."""
         present = self.present()
-        trainable = [name for name, p in self.module.named_parameters() if p.requires_grad]
+        trainable = [name for name, p in self.named_parameters().items() if p.requires_grad]
         for name in sorted({*self.names, *trainable}):
             if name not in present or shape_of(present[name]) != self._shapes.get(name):
                 return name
@@ -168,20 +179,25 @@ class SiteTensors:
             )
         if may_freeze:
             return
-        for name, parameter in self.module.named_parameters():
+        for name, parameter in self.named_parameters().items():
             if parameter.requires_grad != (name in self.parameters):
                 raise RefusalError(
                     f"{OWNER}: {name!r} was frozen or unfrozen during training, which a run that an earlier release has "
                     "started cannot follow; start a new run from a checkpoint"
                 )
 
-    def read(self, names: Collection[str]) -> dict[str, Tensor]:
-        """Return whole tensors in the CPU memory of rank 0, which may be views of the live ones; nothing on other ranks."""
+    def read(self, names: Collection[str], in_place: bool = False) -> dict[str, Tensor]:
+        """Return whole tensors in the CPU memory of rank 0, which may be views of the live ones; nothing on other ranks.
+
+        With ``in_place``, those that are not sharded stay on their device.
+        """
         present = self._holding(names)
         found = {}
         for name in names:
             tensor = whole(present[name])
-            if self.leads:
+            if self.leads and in_place and not is_sharded(present[name]):
+                found[name] = local(tensor)
+            elif self.leads:
                 found[name] = local(tensor).cpu()
         return found
 
@@ -193,7 +209,8 @@ class SiteTensors:
             tensor: Any = present[name]
             part = local(tensor)
             if dist.get_world_size() == 1 and not is_sharded(tensor):
-                part.copy_(values[name])
+                if not _is_same(part, values[name]):
+                    part.copy_(values[name])
                 continue
             sent = torch.empty(shape_of(tensor), dtype=part.dtype, device=device_of(None))
             if self.leads:
@@ -253,7 +270,7 @@ class SiteTensors:
         # The loop must not end early, since each read is collective and only rank 0 sees a difference.
         for name in self.parameters:
             for now in self.read([name]).values():
-                if not same_but_for_rounding(now, self._values[name].to(now.dtype)):
+                if not same_but_for_rounding(now, self._values[name].to(now.device, now.dtype)):
                     differs = True
         return differs
 
@@ -296,12 +313,23 @@ class SiteTensors:
             for name in sorted(keys, key=lambda name: name in own):
                 is_frozen = name not in own and isinstance(present.get(name), nn.Parameter)
                 if not is_frozen:
-                    state |= {key: state[key].clone() for key in keys[name]}
+                    state |= {key: _copy_off_device(state[key]) for key in keys[name]}
                 if name in own:
                     local(present[name]).copy_(own.pop(name))
             return state
         finally:
             self.hide(agree=False)
+
+
+def _is_same(one: Tensor, other: Tensor) -> bool:
+    return one.device == other.device and one.data_ptr() == other.data_ptr() and one.stride() == other.stride()
+
+
+def _copy_off_device(tensor: Tensor) -> Tensor:
+    """Copy a tensor for a checkpoint. Shards must stay with their mesh, and subclasses may need their device."""
+    if type(tensor) in (Tensor, nn.Parameter):
+        return tensor.to("cpu", copy=True)
+    return tensor.clone()
 
 
 def _keys_by_tensor(state: Mapping[str, Any], tensors: Mapping[str, Tensor]) -> dict[str, list[str]]:

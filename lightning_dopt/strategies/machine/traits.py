@@ -10,14 +10,17 @@ from lightning_dopt.engine.inner import InnerOptimizers
 from lightning_dopt.engine.traits import ReplicaTraits
 from lightning_dopt.outer import roles_of
 from lightning_dopt.sites.layout import Layout
+from lightning_dopt.sites.rules import Rules
 from lightning_dopt.strategies.base.loop import Loop
+from lightning_dopt.strategies.machine.names import TensorNames
 from lightning_dopt.strategies.machine.tensors import is_sharded
 
 
-def attach_traits(layout: Layout, loop: Loop, parameters: Mapping[str, Tensor], first_edition: bool) -> ReplicaTraits:
+def attach_traits(layout: Layout, loop: Loop, parameters: Mapping[str, Tensor], rules: Rules) -> ReplicaTraits:
     """Give a layout the traits of the trained parameters, and return them. They need a call after each step."""
     inner = InnerOptimizers(loop.optimizers, parameters)
-    traits = ReplicaTraits(layout.plan, inner, roles_of(loop.module), first_edition=first_edition)
+    roles = TensorNames(rules.has_plain_names).of(roles_of(loop.module).items())
+    traits = ReplicaTraits(layout.plan, inner, roles, first_edition=rules.first_edition)
     if any(sync.isotropic for sync in layout.plan) and not any(map(is_sharded, parameters.values())):
         traits.watch_masks(parameters, 1)
     layout.sparse_changes = traits.has_sparse_changes

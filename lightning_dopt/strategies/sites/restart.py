@@ -109,7 +109,7 @@ class SiteRestart(RestartCheckpoint):
         began = time.monotonic()
         self.works = self.save({**self._own, "run": self._rounds.loaders.run})
         seconds = time.monotonic() - began
-        self._rounds.paused(seconds)
+        self._rounds.clock.restart()
         self._times.plan(seconds)
 
     def remove(self) -> None:

@@ -21,6 +21,7 @@ from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.random import key
 from lightning_dopt.checkpoints.resume import ExactResume
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
+from lightning_dopt.engine.placement import Offload
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import (
     Accelerator,
@@ -126,6 +127,7 @@ class AtSite(BaseStrategy):
         averaging: Averaging = "auto",
         pace: bool = True,
         weight: float | Literal["samples"] | None = None,
+        offload: Offload = "auto",
         store_options: Mapping[str, Any] | None = None,
         sharding: Mapping[str, Any] | None = None,
         timeout: timedelta | float = timedelta(minutes=30),
@@ -161,6 +163,7 @@ class AtSite(BaseStrategy):
             seconds,
             folder=launcher.folder(),
             weight=weight,
+            offload=offload,
         )
         self.store_options = dict(store_options or {})
         self.site_number: int | None = None
@@ -510,6 +513,7 @@ class SiteStrategy(AtSite, ReplicaStrategy):
         pace: Whether a slow site skips steps, so that rounds do not wait for it, and a site that is cut off trains alone.
         weight: How much this site's data count if others have different data; ``None`` reads ``DOPT_WEIGHT``, or takes the number
             of its ranks, as DDP does. ``"samples"`` on all sites says that their data are random parts of one data set.
+        offload: Whether the shared model and its state are kept in main memory; ``"auto"`` if the device is short of memory.
         store_options: For ``obstore``, such as ``endpoint``, ``proxy_url`` or ``credential_provider``; or an AWS ``profile``.
             Keys also come from the usual environment variables and files.
         sharding: With ``inside="sharded"``: options of :class:`ShardedStrategy`, such as ``wrap``.

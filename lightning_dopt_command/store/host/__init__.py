@@ -11,7 +11,7 @@ request. Large objects travel in ranges over several connections, the **lanes**,
 both sides  ``wire`` (the requests), ``frames`` (the feed), ``index``, ``ranges``, ``invitation``, ``pasted``
 the host    ``server`` with its ``identity``. A request passes ``listener``, ``tls``, ``gate`` and ``handlers``.
             A write continues through ``uploads``, ``objects`` and ``journal`` to the ``feeds``.
-its folder  ``needs`` (disk and traffic), ``repair`` (after a power cut), ``rewind`` with ``locks``
+its folder  ``needs`` (disk and traffic), ``repair`` (after a power cut), ``false_start``, ``rewind`` with ``locks``
 a client    ``store`` answers from the ``mirror``, or else through ``transfers``, ``lanes``, ``link``, ``dialer`` and ``resolver``.
 ==========  ======================================================================================================
 """

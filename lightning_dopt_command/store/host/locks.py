@@ -21,8 +21,17 @@ def serving(folder: Path) -> Iterator[None]:
 
 def should_pause(folder: Path) -> bool:
     """Return whether another process waits for the objects."""
+    return _is_locked(folder / PAUSE)
+
+
+def has_stopped(folder: Path) -> bool:
+    """Return whether a host has served a folder, and no longer does."""
+    return (folder / OBJECTS).exists() and not (_is_locked(folder / OBJECTS) or should_pause(folder))
+
+
+def _is_locked(path: Path) -> bool:
     try:
-        with _locked(folder / PAUSE, fcntl.LOCK_NB):
+        with _locked(path, fcntl.LOCK_NB):
             return False
     except OSError as error:
         return isinstance(error, BlockingIOError)

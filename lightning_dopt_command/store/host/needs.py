@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import shutil
 from collections.abc import Callable, Mapping
@@ -66,7 +67,15 @@ async def announce(folder: Path, name: str, budget: int, say: Callable[[str], No
         if nbytes > 2 * traffic:
             traffic = nbytes
             rounds = f"{machines} machines and rounds of {summary.sync_every} steps"
-            say(f"with {rounds}, this host sends about {_rounded(nbytes)} a day")
+            say(f"with {rounds}, this host sends about {_in_a_day_or_less(nbytes, model, summary.head)}")
+
+
+def _in_a_day_or_less(nbytes: float, model: Mapping[str, Any], head: log.Record) -> str:
+    last_step = head.last_step(model["end"])
+    days = math.inf if last_step is None else (last_step - head.reached) * head.step_seconds / DAY
+    if days < 1:
+        return f"{_rounded(max(days, 0.0) * nbytes)} until the run ends"
+    return f"{_rounded(nbytes)} a day"
 
 
 def disk_line(model: Mapping[str, Any], budget: int, free: int) -> str:

@@ -23,6 +23,7 @@ from lightning_dopt.tools import check_float, check_int
 from ..._common.classifier import Classifier
 from ..._common.data_sharing import on_every_rank
 from ..._common.errors import InputError
+from ..._common.loss_log import log_loss
 from ..finetune import runs
 from ..finetune.pretrained import Tokenization
 from ..finetune.runs import another_run
@@ -161,7 +162,7 @@ class TextClassifier(Classifier):
     def training_step(self, batch: Batch, batch_idx: int) -> Tensor:
         """Return the mean cross-entropy of one batch."""
         loss = functional.cross_entropy(self(batch[0]), batch[1])
-        self.log("train/loss", loss, prog_bar=True, batch_size=len(batch[1]))
+        log_loss(self, loss, len(batch[1]))
         return loss
 
     def validation_step(self, batch: Batch, batch_idx: int) -> None:

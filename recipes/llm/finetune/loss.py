@@ -36,6 +36,11 @@ class Shape(NamedTuple):
         return self.cap * torch.tanh(logits / self.cap)
 
 
+def places_of(targets: Tensor) -> Tensor:
+    """Return the indices of the flattened targets that have a loss. On a device, the host waits for their number."""
+    return (targets.flatten() != IGNORED).nonzero().flatten()
+
+
 class LeanLoss:
     """Runs a model without its head, and computes the loss from the head's input.
 
@@ -48,7 +53,13 @@ class LeanLoss:
         self._applies = True
 
     def __call__(
-        self, model: Any, inputs: Tensor, targets: Tensor, lean: bool = True, **options: Any
+        self,
+        model: Any,
+        inputs: Tensor,
+        targets: Tensor,
+        lean: bool = True,
+        places: Tensor | None = None,
+        **options: Any,
     ) -> tuple[Tensor, Any]:
         """Return the sum of the losses, and the model's output, which may lack its logits.
 
@@ -57,9 +68,11 @@ class LeanLoss:
             inputs: Tokens, shape (B, T).
             targets: The next tokens or :data:`IGNORED`, shape (B, T).
             lean: ``False`` takes the model's logits.
+            places: The :func:`places_of` of the targets, if they are known.
             options: Options of the model's ``forward``.
         """
-        trained = targets != IGNORED
+        trained = places_of(targets) if places is None else places
+        wanted = targets.flatten()[trained]
         head = model.get_output_embeddings()
         hidden: list[Tensor] = []
 
@@ -81,14 +94,14 @@ class LeanLoss:
                 hooks.enter_context(head.register_forward_hook(probe))
             output = model(inputs, **options)
         if not hidden:
-            return _summed(output.logits[trained], targets[trained]), output
+            return _summed(output.logits.flatten(0, 1)[trained], wanted), output
         if self._shape is None and len(hidden) == 1:
             self._shape = _shape_of(output.logits, _probe(head), model.config)
         if self._shape is None:
             # This output has only the logits of the probe, so the model must run again.
             self._applies = False
-            return self(model, inputs, targets, **options)
-        return cross_entropy(hidden[0][trained], head.weight, head.bias, targets[trained], self._shape), output
+            return self(model, inputs, targets, places=trained, **options)
+        return cross_entropy(hidden[0].flatten(0, 1)[trained], head.weight, head.bias, wanted, self._shape), output
 
 
 def shape_after(head: Any, run: Callable[[Tensor], Tensor], config: Any) -> Shape | None:

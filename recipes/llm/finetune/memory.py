@@ -15,6 +15,7 @@ import torch
 from torch import nn
 from typing_extensions import override
 
+from lightning_dopt.engine.host_memory import is_out_of_memory
 from lightning_dopt.engine.placement import device_memory
 from lightning_dopt.lightning import Callback, ModelParallelStrategy, pytorch  # type: ignore[attr-defined]
 from lightning_dopt.pretrained.layers import matrices
@@ -121,15 +122,6 @@ def recomputes(module: nn.Module) -> bool:
     return any(getattr(part, "gradient_checkpointing", False) for part in module.modules())
 
 
-def is_out_of_memory(error: BaseException | None) -> bool:
-    """Check whether an error or its cause is a failed allocation. On the CPU, torch has no class for that."""
-    if error is None:
-        return False
-    if isinstance(error, MemoryError | torch.cuda.OutOfMemoryError) or "allocate memory" in str(error):
-        return True
-    return is_out_of_memory(error.__cause__)
-
-
 @contextmanager
 def loading_whole(name: str, dtype: str, quantize: bool) -> Iterator[None]:
     """Refuse a model with weights that exceed this machine's memory: before the block, or else when it fails."""
@@ -188,8 +180,6 @@ class MemoryAdvice(Callback):
         advice = ADVICE
         if pl_module.stage_loader is not None:
             advice = "give this machine fewer layers with --model.memory_gb, or add a machine"
-        print(
-            f"Out of memory: lower --data.context, add --model.activation_checkpointing true, {advice}",
-            file=sys.stderr,
-            flush=True,
-        )
+        remedies = "lower --data.batch_size or --data.context, add --model.activation_checkpointing true"
+        # As a part of the error, the advice follows the traceback.
+        exception.args = (f"{exception}\n\nOut of memory: {remedies}, {advice}",)

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal
 
+import torch
 from torch import Tensor
 from torchmetrics.text import Perplexity
 from typing_extensions import override
@@ -21,12 +22,13 @@ from lightning_dopt.tools import check_choice, check_float, check_int
 from ..._common.data_sharing import has_unseen_replicas
 from ..._common.errors import InputError
 from ..._common.length import WholeRun
+from ..._common.loss_log import log_loss
 from ..._common.rates import planned_factor, rate_factor
 from ..precision import Bfloat16
 from . import memory, packing, pretrained, runs, speeds
 from .data import TextData
 from .dataset import Batch
-from .loss import LeanLoss
+from .loss import LeanLoss, places_of
 from .pretrained import Tokenization
 from .samples import as_text, generate
 from .stage_loader import StageLoader, require_family
@@ -143,6 +145,8 @@ class CausalLM(WholeRun):
         self.perplexity = _Perplexity()
         self._loss = LeanLoss()
         self._tokens_per_row: float | None = None
+        self._found: tuple[Tensor, Tensor] | None = None
+        """The targets of the last batch that was moved to the device, and their places with a loss."""
         self.strict_loading = not (lora or split)  # checkpoints leave frozen weights out, and those of other ranks
         self._whole_checksum = 0 if split else self._checksum()
         self._about: dict[str, Any] | None = None
@@ -263,7 +267,25 @@ class CausalLM(WholeRun):
         with self.bf16.autocast():
             if self.stage_loader is not None and self.stage_loader.shape is not None:
                 return self.stage_loader.loss(self.model(inputs), targets), None
-            return self._loss(self.model, inputs, targets, self._is_lean, **options)
+            return self._loss(self.model, inputs, targets, self._is_lean, self._places(batch), **options)
+
+    @override
+    def transfer_batch_to_device(self, batch: Any, device: torch.device, dataloader_idx: int) -> Any:
+        """Find the tokens with a loss while the batch is on the host, so that no step waits for the device."""
+        moved = super().transfer_batch_to_device(batch, device, dataloader_idx)
+        if not self.trainer.predicting and batch[1].is_cpu:
+            self._found = moved[1], places_of(batch[1]).to(device, non_blocking=True)
+        return moved
+
+    def _places(self, batch: Batch) -> Tensor:
+        """Return the :func:`places_of` of a batch. A pipeline or a split sequence steps on other tensors than were moved."""
+        if self._found is not None and self._found[0] is batch[1]:
+            return self._found[1]
+        return places_of(batch[1])
+
+    def _tokens(self, batch: Batch) -> int:
+        """Count the tokens of a batch that have a loss."""
+        return len(self._places(batch))
 
     def _total(self, batch: Batch) -> Tensor:
         """Return the sum of the losses of a batch."""
@@ -282,7 +304,7 @@ class CausalLM(WholeRun):
         """Count the tokens of the whole batch, since the steps of a pipeline see only micro-batches."""
         self._tokens_per_row = None
         if isinstance(self.trainer.strategy, PipelineStrategy):
-            self._tokens_per_row = _tokens(batch) / len(batch[0])
+            self._tokens_per_row = self._tokens(batch) / len(batch[0])
 
     def _objective(self, batch: Batch) -> tuple[Tensor, Tensor | float]:
         """Return the sum of the losses of a batch, and a penalty that is added to the mean loss."""
@@ -295,9 +317,9 @@ class CausalLM(WholeRun):
             return self._private_step(batch)
         inputs = batch[0]
         total, penalty = self._objective(batch)
-        tokens = _tokens(batch)
+        tokens = self._tokens(batch)
         counted = tokens if self._tokens_per_row is None else len(inputs) * self._tokens_per_row
-        self.log("train/loss", total.detach() / counted, prog_bar=True, batch_size=tokens)
+        log_loss(self, total.detach() / counted, tokens)
         return total / (len(inputs) * self._data.tokens_per_example) + penalty
 
     def _private_step(self, batch: Batch) -> Tensor:
@@ -314,7 +336,7 @@ class CausalLM(WholeRun):
     @override
     def validation_step(self, batch: Batch, batch_idx: int) -> None:
         """Add a batch to the perplexity over the tokens of all ranks."""
-        tokens = _tokens(batch)
+        tokens = self._tokens(batch)
         self.perplexity.update(self._total(batch), tokens)
         self.log("val/perplexity", self.perplexity, batch_size=tokens)
 
@@ -325,7 +347,7 @@ class CausalLM(WholeRun):
 
     @override
     def test_step(self, batch: Batch, batch_idx: int) -> None:
-        tokens = _tokens(batch)
+        tokens = self._tokens(batch)
         self.perplexity.update(self._total(batch), tokens)
         self.log("test/perplexity", self.perplexity, batch_size=tokens)
 
@@ -343,7 +365,7 @@ class CausalLM(WholeRun):
     @override
     def validation_metrics(self, batches: Iterable[Batch]) -> dict[str, Tensor]:
         for batch in batches:
-            self.perplexity.update(self._total(batch), _tokens(batch))
+            self.perplexity.update(self._total(batch), self._tokens(batch))
         perplexity = self.perplexity.compute()
         self.perplexity.reset()
         return {"val/loss": perplexity.log(), "val/perplexity": perplexity}
@@ -513,12 +535,6 @@ class _Perplexity(Perplexity):
         else:
             self.total_log_probs += preds.detach()
             self.count += target
-
-
-def _tokens(batch: Batch) -> int:
-    """Count the tokens of a batch that have a loss."""
-    targets = batch[1]
-    return int((targets != IGNORED).sum())
 
 
 def _check_precision(dtype: str, quantize: int | None, lora: int) -> None:

@@ -5,11 +5,19 @@ The device "far" keeps its tensors in host memory and computes with the CPU's ke
 * an operation that mixes its tensors with those of the host, or with a generator of the host, raises; ``numpy()`` raises;
 * it has a global generator of its own; after :func:`set_model` all its generators give other numbers for the same seed;
 * backward runs in a thread of the device; checkpoints are loaded to the host;
-* ``torch.ops.far.waits()`` counts how often the host would have waited for it;
+* its streams are queues: :func:`launch` returns at once, and a blocking copy waits for the earlier work of its thread's stream;
 * its default backend has the rules of NCCL, see ``nccl.py``.
 
-It does not pretend that work is asynchronous, nor cuDNN, NCCL's watchdog or Lightning's own "ddp". Importing it changes torch for
-the whole process, so only the ranks of ``device_tools.py`` do. Needs torch 2.14 and a C++ compiler, once.
+These functions of ``torch.ops.far`` count what a GPU would cost:
+
+* ``waits()``: the reads and the blocking uploads of all threads; ``own_waits()``: the waits of this thread;
+* ``copied()``: the bytes to the host, and those to the device;
+* ``memory()``: the allocated bytes, and their peak since ``reset_peak()``;
+* ``kernel_seconds()``: the processor time in its kernels and copies, from the first call on;
+* ``races()``: a line for each use of memory by a stream that has not waited for another, from the first call on.
+
+It has no cuDNN, no watchdog of NCCL, and not Lightning's own "ddp". Importing it changes torch for the whole process, so only the
+ranks of ``device_tools.py`` do. Needs torch 2.14 and a C++ compiler, once.
 """
 
 from __future__ import annotations
@@ -25,14 +33,17 @@ from pathlib import Path
 import torch
 from lightning.pytorch.accelerators import Accelerator, AcceleratorRegistry
 
-from tests.support.pretended_gpu import nccl
+from tests.support.pretended_gpu import nccl, streams
+from tests.support.pretended_gpu.streams import Event, Stream
+from tests.support.pretended_gpu.streams import launch as launch
 
 
 def build():
     """Compile the device unless the user's cache has it. Returns the path of the library."""
     source, root = Path(__file__).with_name("device.cpp"), Path(torch.__file__).parent
     options = ["-std=c++20", "-O1", "-w", "-fPIC", "-shared"]
-    stamp = hashlib.sha256(source.read_bytes() + f"{options} {torch.__version__}".encode()).hexdigest()[:16]
+    text = source.read_bytes() + source.with_name("queue.h").read_bytes()
+    stamp = hashlib.sha256(text + f"{options} {torch.__version__}".encode()).hexdigest()[:16]
     folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "lightning_dopt")
     library = folder / f"pretended-gpu-{stamp}.so"
     folder.mkdir(parents=True, exist_ok=True)
@@ -51,27 +62,17 @@ def set_model(number):
     torch.ops.far.set_model(number)
 
 
+def set_capacity(nbytes):
+    """Let the device tell its memory, as CUDA does. Until then it is one that does not."""
+    memory = torch.ops.far.memory
+    vars(torch.far).update(
+        mem_get_info=lambda _=None: (nbytes - memory()[0], nbytes),
+        memory_reserved=lambda _=None: memory()[0],
+        max_memory_reserved=lambda _=None: memory()[1],
+    )
+
+
 def _nothing(*_, **__): ...
-
-
-class Event:
-    __init__ = record = wait = synchronize = _nothing
-
-    def query(self):
-        return True
-
-    def elapsed_time(self, _):
-        return 0.0
-
-
-class Stream:
-    __init__ = __exit__ = wait_stream = wait_event = synchronize = _nothing
-
-    def __enter__(self):
-        return self
-
-    def record_event(self, *_):
-        return Event()
 
 
 class Far(Accelerator):
@@ -85,14 +86,14 @@ class Far(Accelerator):
 
 def _functions():
     """The module ``torch.far``, as ``torch.cuda``."""
-    module, current = types.ModuleType("torch.far"), Stream()
+    module = types.ModuleType("torch.far")
     vars(module).update(
         Event=Event,
         Stream=Stream,
-        current_stream=lambda *_: current,
-        stream=lambda _: contextlib.nullcontext(),
+        current_stream=streams.current_stream,
+        stream=streams.StreamContext,
         device=lambda _: contextlib.nullcontext(),
-        synchronize=_nothing,
+        synchronize=streams.synchronize,
         set_device=_nothing,
         empty_cache=_nothing,
         is_available=lambda: True,

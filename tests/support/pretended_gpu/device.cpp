@@ -18,21 +18,41 @@
 #include <torch/library.h>
 #include <atomic>
 #include <cstring>
+#include <ctime>
+#include "queue.h"
 using at::Tensor; using c10::Device; using c10::IntArrayRef; using std::optional;
 namespace {
 constexpr auto FAR = c10::DeviceType::PrivateUse1;
 const Device ONLY(FAR, 0);
-std::atomic<int64_t> reads{0}, uploads{0};
+std::atomic<int64_t> reads{0}, uploads{0}, bytes_down{0}, bytes_up{0}, kernel_nanoseconds{0};
+thread_local int64_t own_waits = 0;
 uint64_t model = 0;  // of the GPU: the same seed gives other numbers on another one
 thread_local int inside = 0;
-struct Inside { Inside() { inside++; } ~Inside() { inside--; } };
+int64_t thread_time() {
+  timespec time;
+  clock_gettime(CLOCK_THREAD_CPUTIME_ID, &time);
+  return time.tv_sec * 1000000000 + time.tv_nsec;
+}
+bool times_kernels = false;
+// A kernel runs while an object of this type lives.
+struct Inside {
+  Inside() { if (!inside++ && times_kernels) began = thread_time(); }
+  ~Inside() { if (!--inside && began) kernel_nanoseconds += thread_time() - began; }
+  int64_t began = 0;
+};
+// The host waits for all earlier work of the present stream.
+void drain(std::atomic<int64_t>& count) {
+  count++;
+  own_waits++;
+  queue::wait(queue::reach(queue::current));
+}
 
 struct Memory final : c10::Allocator {
   c10::DataPtr allocate(size_t n) override {
-    void* p = n ? aligned_alloc(512, (n + 511) / 512 * 512) : nullptr;
-    return {p, p, &free, ONLY};
+    void* p = n ? queue::allocate(n) : nullptr;
+    return {p, p, &queue::release, ONLY};
   }
-  c10::DeleterFnPtr raw_deleter() const override { return &free; }
+  c10::DeleterFnPtr raw_deleter() const override { return &queue::release; }
   void copy_data(void* to, const void* from, size_t n) const override { memcpy(to, from, n); }
 } memory;
 
@@ -142,7 +162,14 @@ Tensor& set(Tensor& t, c10::Storage storage, int64_t offset, IntArrayRef size, I
   return t;
 }
 Tensor copy(const Tensor& from, const Tensor& to, bool non_blocking) {
-  if (!inside && !non_blocking && from.is_cpu() != to.is_cpu() && to.numel()) (to.is_cpu() ? reads : uploads)++;
+  if (!from.is_cpu()) queue::use(from.storage().data(), false);
+  if (!to.is_cpu()) queue::use(to.storage().data(), true);
+  if (!inside && from.is_cpu() != to.is_cpu() && to.numel()) {
+    // As with CUDA, the host converts the type.
+    (to.is_cpu() ? bytes_down : bytes_up) += to.numel() * (to.is_cpu() ? from : to).itemsize();
+    if (!non_blocking) drain(to.is_cpu() ? reads : uploads);
+  }
+  Inside within;
   host(to).copy_(host(from));
   return to;
 }
@@ -153,7 +180,22 @@ Tensor copy_resize(const Tensor& from, const Tensor& to) {
   }
   return copy(from, to, true);
 }
-c10::Scalar item(const Tensor& t) { if (!inside) reads++; return host(t).item(); }
+c10::Scalar item(const Tensor& t) {
+  queue::use(t.storage().data(), false);
+  if (!inside) drain(reads);
+  return host(t).item();
+}
+
+// These must know a result, or its length, before they return.
+bool waits_for_result(const std::string& name, const c10::IValue* arguments) {
+  if (name == "aten::index" || name == "aten::_index_put_impl_") {
+    for (const auto& index : arguments[1].toListRef()) {
+      bool is_mask = index.isTensor() && index.toTensor().defined() && index.toTensor().scalar_type() == at::kBool;
+      if (is_mask && !index.toTensor().is_cpu()) return name == "aten::index" || arguments[2].toTensor().numel() != 1;
+    }
+  }
+  return name == "aten::nonzero" || name == "aten::equal" || name == "aten::masked_select";
+}
 
 void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   const auto& name = op.schema().name();
@@ -176,7 +218,7 @@ void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
                   "Expected all tensors to be on the same device, but found far:0 and cpu: ", name, ", argument ", arguments[k].name());
     }
   }
-  if (!inside && (name == "aten::nonzero" || name == "aten::equal" || name == "aten::masked_select")) reads++;
+  if (!inside && waits_for_result(name, first)) drain(reads);
   optional<Drawing> drawing;
   if (!inside && op.hasTag(at::Tag::nondeterministic_seeded)) drawing.emplace();
   Inside within;
@@ -207,12 +249,48 @@ std::tuple<Tensor, Tensor, Tensor> batch_norm(const Tensor& x, const optional<Te
   return {out.to(ONLY), m.to(ONLY), v.to(ONLY)};
 }
 bool compatible(const Tensor&, const Tensor&) { return true; }
-void used_on(Tensor&, c10::Stream) {}
+void used_on(Tensor& t, c10::Stream) {
+  std::lock_guard held(queue::lock);
+  if (t.numel()) queue::blocks.at(t.storage().data()).is_shared = true;
+}
 std::vector<int64_t> waits() { return {reads.load(), uploads.load()}; }
 }
 TORCH_LIBRARY(far, m) {
   m.def("host", [](const Tensor& t) { return host(t); });
   m.def("waits", waits);
+  m.def("own_waits", []() { return own_waits; });
+  m.def("copied", []() { return std::vector<int64_t>{bytes_down.load(), bytes_up.load()}; });
+  m.def("kernel_seconds", []() { times_kernels = true; return kernel_nanoseconds.load() / 1e9; });
+  m.def("memory", []() { return std::vector<int64_t>{queue::allocated, queue::peak}; });
+  m.def("reset_peak", []() { queue::peak = queue::allocated; });
+  m.def("races", []() { std::lock_guard held(queue::lock); queue::watches = true; return queue::races; });
+  m.def("new_stream", []() {
+    std::lock_guard held(queue::lock);
+    queue::streams.emplace_back();
+    return int64_t(queue::streams.size() - 1);
+  });
+  m.def("current_stream", []() { return queue::current; });
+  m.def("set_stream", [](int64_t stream) { queue::current = stream; });
+  m.def("launch", [](double seconds) {
+    queue::reach(queue::current);
+    std::lock_guard held(queue::lock);
+    return queue::streams[queue::current].time += seconds;
+  });
+  m.def("reach", [](int64_t stream) { return queue::packed(queue::reach(stream)); });
+  m.def("reach_all", []() {
+    std::lock_guard held(queue::lock);
+    queue::Point all;
+    for (const auto& stream : queue::streams) all.follow(stream);
+    return queue::packed(all);
+  });
+  m.def("stream_waits", [](int64_t stream, std::vector<double> point) {
+    std::lock_guard held(queue::lock);
+    queue::streams[stream].follow(queue::unpacked(point));
+  });
+  m.def("host_waits", [](std::vector<double> point) {
+    own_waits += point[0] > queue::now();
+    queue::wait(queue::unpacked(point));
+  });
   m.def("set_model", [](int64_t number) { model = number; });
   m.def("get_rng_state", []() { return global.get_state(); });
   m.def("set_rng_state", [](const Tensor& state) { global.set_state(state); });

@@ -60,9 +60,9 @@ class Roster:
         """List a folder of the store, without files that are still being written."""
         return list(filter(_OWN_NAME.fullmatch, await self.client.names(folder)))
 
-    async def beat(self) -> None:
-        """Show that this machine is alive. Never returns."""
-        await self._heartbeats.beat(step=lambda: 0, interval=lambda: self._interval, wanted=lambda: True)
+    async def beat(self, is_awaited: Callable[[], bool] = lambda: True) -> None:
+        """Show that this machine is alive, for as long as the others should wait for it. Never returns."""
+        await self._heartbeats.beat(step=lambda: 0, interval=lambda: self._interval, wanted=is_awaited)
 
     async def announce(self, profile: Profile) -> None:
         """Replace the profile of this machine's earlier starts."""

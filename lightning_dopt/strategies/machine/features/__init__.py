@@ -12,6 +12,7 @@ from lightning_dopt.sites.rules import Rules
 from lightning_dopt.strategies.machine.features.base import Feature
 from lightning_dopt.strategies.machine.features.calendar import RunCalendar
 from lightning_dopt.strategies.machine.features.metrics import MetricSharing
+from lightning_dopt.strategies.machine.features.placement import StatePlacement
 from lightning_dopt.strategies.machine.features.reporter import StatusReports
 from lightning_dopt.strategies.machine.features.self_check import SelfCheck
 from lightning_dopt.strategies.machine.features.variates import Variates
@@ -20,6 +21,7 @@ from lightning_dopt.strategies.machine.features.whole_model import WholeModel
 __all__: list[str] = []
 
 FEATURES: dict[type[Feature], Callable[[Rules], bool]] = {
+    StatePlacement: lambda rules: True,
     RunCalendar: lambda rules: rules.has_calendar,
     WholeModel: lambda rules: rules.shares_whole_model,
     Variates: lambda rules: True,

@@ -30,7 +30,7 @@ class MetricSharing(Feature):
         async def take_part() -> None:
             if first is not None:
                 await first()
-            await roster.beat()
+            await roster.beat(lambda: not self.rounds.site.pace.is_left_behind)
 
         roster.tasks.spawn(take_part())
 

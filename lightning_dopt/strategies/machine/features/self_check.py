@@ -204,8 +204,8 @@ class SelfCheck(Feature):
     def after_last_hooks(self, all_have_written: bool) -> None:
         """Compare the module with those of the other machines, and print the closing line. Collective."""
         self.collect_samples()
-        module = self.rounds.loop.module
-        state = {name: _described(value, self._key) for name, value in module.state_dict(keep_vars=True).items()}
+        entries = self.rounds.tensors.named.state(self.rounds.loop.module)
+        state = {name: _described(value, self._key) for name, value in entries.items()}
 
         async def compare() -> None:
             assert self.exchange is not None

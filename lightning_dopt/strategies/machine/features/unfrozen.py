@@ -24,7 +24,7 @@ class UnfrozenWeights:
     def __init__(self, tensors: SiteTensors) -> None:
         self._tensors = tensors
         self._frozen = {
-            name: p for name, p in tensors.module.named_parameters() if is_plain(p) and name not in tensors.parameters
+            name: p for name, p in tensors.named_parameters().items() if is_plain(p) and name not in tensors.parameters
         }
         self._found: dict[str, Tensor] = {}
         self._hooks: list[RemovableHandle] = []

@@ -46,7 +46,7 @@ class ModuleUntrained:
         buffers = [name for name in self._names if name not in frozen.names and original_name(name) is None]
         for name in buffers:
             self.hashes[name] = hash_of(whole(present[name]))
-        self.optional: Collection[str] = set(buffers) - set(tensors.module.state_dict(keep_vars=True))
+        self.optional: Collection[str] = set(buffers) - set(tensors.named.state(tensors.module))
 
         self._run = saved.get("run")
         self._restored = set(self._names).difference(frozen.names, self.optional).union(saved.get("moved", ()))

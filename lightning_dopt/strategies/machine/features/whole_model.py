@@ -13,24 +13,25 @@ from lightning_dopt.strategies.base.loop import Loop, TrainerLoop
 from lightning_dopt.strategies.machine.features.base import Feature
 from lightning_dopt.strategies.machine.features.unfrozen import UnfrozenWeights
 from lightning_dopt.strategies.machine.features.untrained import ModuleUntrained
+from lightning_dopt.strategies.machine.names import TensorNames
 from lightning_dopt.strategies.machine.tensors import SiteTensors
 
 if TYPE_CHECKING:
     from lightning_dopt.strategies.machine.rounds import SiteRounds
 
 
-def site_tensors(loop: Loop, saved: Mapping[str, Any]) -> SiteTensors:
+def site_tensors(loop: Loop, named: TensorNames, saved: Mapping[str, Any]) -> SiteTensors:
     """Return the tensors of a loop. After a resume, weights are frozen and unfrozen as training had left them."""
     # A checkpoint has no `requires_grad`, and the hook that has changed it does not run again.
     flags = saved.get("toggled", {})
-    parameters = dict(loop.module.named_parameters())
+    parameters = named.parameters(loop.module)
     for name in flags.keys() & parameters.keys():
         parameters[name].requires_grad_(flags[name])
     first_trained = None
     if flags:
         first_trained = {name for name, p in parameters.items() if p.requires_grad != (name in flags)}
     callbacks = loop.trainer.callbacks if isinstance(loop, TrainerLoop) else []  # type: ignore[attr-defined]
-    return SiteTensors(loop.module, list(callbacks), first_trained)
+    return SiteTensors(loop.module, named, list(callbacks), first_trained)
 
 
 class WholeModel(Feature):
@@ -162,5 +163,5 @@ class WholeModel(Feature):
     def state_dict(self) -> dict[str, Any]:
         """Return ``requires_grad`` of the parameters for which it has changed since the run began."""
         first = set(self._tensors.first_trained)
-        flags = {name: p.requires_grad for name, p in self._tensors.module.named_parameters()}
+        flags = {name: p.requires_grad for name, p in self._tensors.named_parameters().items()}
         return {"toggled": {name: flag for name, flag in flags.items() if flag != (name in first)}}
