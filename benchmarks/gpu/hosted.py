@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.gpu.hosted_machine import MOCK, RESULT
+from tests.support.ports import free_port
 
 Row = dict[str, Any]
 STEP_SECONDS, SLOWER = 0.2, 4
@@ -40,7 +41,7 @@ def _pair(device: str, steps: int) -> tuple[Any, Any]:
     """Return the figures of a host with a device, and of a slower machine."""
     with tempfile.TemporaryDirectory() as folder:
         invitation = Path(folder, "host", "invitation")
-        hosting = [*_DOPT, "host", "--dir", str(invitation.parent), "--bind", "127.0.0.1", "--port", "0"]
+        hosting = [*_DOPT, "host", "--dir", str(invitation.parent), "--bind", "127.0.0.1", "--port", str(free_port())]
         options = {"steps": steps, "strategy": "slow_link"}
         host = _start([*hosting, "--machines", "2", "--"], "paced", device, seconds=STEP_SECONDS, **options)
         while not invitation.exists() and host.poll() is None:

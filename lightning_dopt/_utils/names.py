@@ -43,4 +43,6 @@ def classes_of(kind: type[T]) -> dict[str, type[T]]:
 
 def plain_name(name: str) -> str:
     """Return the name that an entry of a state dict has without ``torch.compile``."""
+    if COMPILED not in name:
+        return name
     return ".".join(part for part in name.split(".") if part != COMPILED)

@@ -5,7 +5,7 @@ They are taken when any fragment leaves, since training pauses then anyway, and 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 
 import torch
@@ -58,8 +58,9 @@ def take(
     step: int,
     device: torch.device,
     leaves: bool,
+    at_once: int = 0,
 ) -> None:
-    """Replace the steps of a fragment since its last own step by an outer step, one tensor at a time.
+    """Replace the steps of a fragment since its last own step by an outer step.
 
     Args:
         sync: The fragment's sync.
@@ -72,25 +73,58 @@ def take(
         step: The step of the run.
         device: Computes the step, if it has room.
         leaves: Whether the fragment is sent next.
+        at_once: Elements of equal tensors that are treated together, which saves launches and takes memory. Only for vectors
+            that are on the device.
     """
     outer = sync.outer
     assert isinstance(outer, BoundedNesterov)
 
-    def take_on(device: torch.device, field: Field) -> None:
+    period = sync.when.period or 1
+
+    def take_one(field: Field, device: torch.device) -> None:
         weights = live[field.name]
         # With the state on the host, this one tensor goes to the device, and half as many bytes return.
         start = staging.to(field.of(anchor), device, minus=field.of(treated))
         change = (start - weights.to(device)).contiguous()
-        outer.own_step(field.name, change, sender, step, sync.when.period or 1, peaks)
+        outer.own_step(field.name, change, sender, step, period, peaks)
         if not leaves:
             staging.add(field.of(treated), change.to(DTYPE))
         weights.copy_(start.sub_(change))
 
+    def take_together(group: Sequence[Field]) -> None:
+        names = [field.name for field in group]
+        earlier = [field.of(treated) for field in group]
+        totals = torch.stack(earlier)
+        start = torch.stack([field.of(anchor) for field in group]).sub_(totals)
+        changes = (start - torch.stack([live[name].to(device) for name in names])).contiguous()
+        outer.own_steps(names, changes, sender, step, period, peaks)
+        totals.add_(changes.to(DTYPE))
+        for name, part, total, weights in zip(names, earlier, totals, start.sub_(changes), strict=True):
+            live[name].copy_(weights)
+            if not leaves:
+                part.copy_(total)
+
     with phase("shape"):
-        for field in fields:
-            if sender.role(field.name) == "table":
-                continue
+        for group in _groups(outer, sender, fields, at_once):
             with suppress(torch.cuda.OutOfMemoryError):
-                take_on(device, field)
+                if len(group) > 1:
+                    take_together(group)
+                else:
+                    take_one(group[0], device)
                 continue
-            take_on(torch.device("cpu"), field)
+            for field in group:
+                take_one(field, torch.device("cpu"))
+
+
+def _groups(outer: BoundedNesterov, sender: Sender, fields: Sequence[Field], elements: int) -> Iterator[list[Field]]:
+    """Yield the tensors that take own steps, with those together that have the same shape and treatment."""
+    if type(outer).own_step is not BoundedNesterov.own_step:
+        elements = 0
+    by_kind: dict[object, list[Field]] = {}
+    for field in fields:
+        if sender.role(field.name) != "table":
+            by_kind.setdefault((field.shape, outer.own_kind(field.name, sender)), []).append(field)
+    for alike in by_kind.values():
+        count = max(1, elements // max(alike[0].numel, 1))
+        for first in range(0, len(alike), count):
+            yield alike[first : first + count]

@@ -28,7 +28,8 @@ def to(values: Tensor, device: torch.device, minus: Tensor | None = None) -> Ten
             if minus is None:
                 buffer.copy_(source[part])
             else:
-                torch.sub(source[part], minus.reshape(-1)[part], out=buffer)
+                # Torch would convert another type into a temporary tensor.
+                torch.sub(source[part], buffer.copy_(minus.reshape(-1)[part]), out=buffer)
             result.view(-1)[part].copy_(buffer)
     return result
 

@@ -41,7 +41,7 @@ from lightning_dopt_command.store.log import SECRET
 
 T = TypeVar("T")
 
-_OPTIONS = ("name", "min_sites", "quorum", "grace", "closer", "averaging", "pace", "weight", "store_options")
+_OPTIONS = ("name", "min_sites", "quorum", "grace", "closer", "averaging", "pace", "weight", "stay", "store_options")
 
 
 class SiteRun(Run):
@@ -79,7 +79,7 @@ class SiteRun(Run):
             )
         self._store_options = dict(site_options.pop("store_options", None) or {})
         self._options = SiteOptions(
-            **{"name": launcher.site_name(), "weight": launcher.weight(), **site_options},
+            **{"name": launcher.site_name(), "weight": launcher.weight(), "stay": launcher.stays(), **site_options},
             timeout=self.timeout.total_seconds(),
             secret=os.environ.get(SECRET),
             folder=launcher.folder(),

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Literal, get_args
 
@@ -37,7 +37,7 @@ from typing_extensions import override
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer.inner import Inner
-from lightning_dopt.outer.newton_schulz import make_isotropic
+from lightning_dopt.outer.newton_schulz import make_each_isotropic, make_isotropic
 from lightning_dopt.outer.optimizers import Nesterov
 from lightning_dopt.outer.roles import Role
 from lightning_dopt.outer.shaping import Message, Sender
@@ -166,18 +166,32 @@ class BoundedNesterov(Nesterov):
             period: The steps of a round.
             peaks: Those of this replica, which are updated.
         """
-        role = sender.role(name)
-        if role == "table" or self.own_gain is None or change.numel() == 0:
+        self.own_steps([name], change[None], sender, step, period, peaks)
+
+    def own_kind(self, name: str, sender: Sender) -> tuple[object, ...]:
+        """Return all that :meth:`own_steps` takes from the name of a tensor."""
+        return sender.role(name), name in sender.masked, self._first_gain(name, sender)
+
+    def own_steps(
+        self, names: Sequence[str], changes: Tensor, sender: Sender, step: int, period: int, peaks: Peaks
+    ) -> None:
+        """Do :meth:`own_step` for a stack of tensors that have the same :meth:`own_kind`."""
+        role = sender.role(names[0])
+        if role == "table" or self.own_gain is None or changes.numel() == 0:
             return
-        share = _between(self.first_share, 1.0, self._progress(step // self.round_steps))
-        self._orthogonalize({name: change}, sender, share)
-        first_gain = _between(self._first_gain(name, sender), 1.0, self._progress(step // period))
-        gain = self._bounded(first_gain, change, role)
-        if change.dim() > 1:
+        if names[0] not in sender.masked:
+            share = _between(self.first_share, 1.0, self._progress(step // self.round_steps))
+            make_each_isotropic(changes, share, project=role == "head")
+        first_gain = _between(self._first_gain(names[0], sender), 1.0, self._progress(step // period))
+        row_norms = torch.linalg.vector_norm(changes.view(len(names), -1), dim=1) / math.sqrt(_rows(changes[0], role))
+        gains = torch.full_like(row_norms, first_gain)
+        if self.bound is not None and first_gain > 1.0:
+            gains = (self.bound / row_norms).clamp(1.0, first_gain)
+        if changes.dim() > 2:
             # A limit on the present change would loosen as the learning rate falls, and so undo its decay.
-            peak = _raise_peak(peaks, name, _row_norm(change, role))
-            gain = (self.own_bound * period / peak).clamp(max=self.own_gain).clamp(min=gain)
-        change.mul_(gain)
+            largest = _raise_peaks(peaks, names, row_norms)
+            gains = (self.own_bound * period / largest).clamp(max=self.own_gain).clamp(min=gains)
+        changes.view(len(names), -1).mul_(gains[:, None])
 
     def _first_gain(self, name: str, sender: Sender) -> float:
         """Return the gain of a tensor at the beginning of the ramp."""
@@ -297,13 +311,13 @@ def _rounds(optimizer: Optimizer) -> int:
     return int(optimizer.param_groups[0].get("rounds", 0))
 
 
-def _raise_peak(peaks: Peaks, name: str, row_norm: Tensor) -> Tensor:
-    """Take a change into the peak of its tensor, and return that. A change that is not finite will be dropped."""
-    peak = row_norm.float().nan_to_num(0.0, 0.0)
-    if name in peaks:
-        peak = torch.maximum(peak, peaks[name].to(peak.device))
-    peaks[name] = peak
-    return peak
+def _raise_peaks(peaks: Peaks, names: Sequence[str], row_norms: Tensor) -> Tensor:
+    """Take changes into the peaks of their tensors, and return those. A change that is not finite will be dropped."""
+    largest = row_norms.float().nan_to_num(0.0, 0.0)
+    zero = largest.new_zeros(())
+    largest = torch.maximum(largest, torch.stack([peaks.get(name, zero).to(zero.device) for name in names]))
+    peaks.update(zip(names, largest.unbind(), strict=True))
+    return largest
 
 
 def _row_norm(change: Tensor, role: Role) -> Tensor:

@@ -62,6 +62,18 @@ def make_isotropic(tensors: Iterable[Tensor], share: float = 1.0, project: bool 
                 _multiply(tall, factor)
 
 
+def make_each_isotropic(stack: Tensor, share: float = 1.0, project: bool = False) -> None:
+    """Do :func:`make_isotropic` for the tensors in a contiguous stack, with the launches of one and the scratch of all."""
+    if len(stack) == 1 or share == 0.0 or not _is_matrix(stack.shape[1:]) or uses_half(stack[0].flatten(1)):
+        make_isotropic(stack.unbind(), share, project)
+        return
+    tall = stack.flatten(2)
+    if tall.shape[1] < tall.shape[2]:
+        tall = tall.mT
+    product = tall @ _factors(tall.mT @ tall, share, project)
+    tall.sign_().abs_().mul_(product)  # keeps the zeros of pruned weights
+
+
 def uses_half(matrix: Tensor) -> bool:
     """Return whether products are taken in float16, in which a GPU is up to 16 times faster than in float32.
 

@@ -31,6 +31,9 @@ A round may close when all expected sites have offered, a **grace** period after
 Sites try to close it in an order that changes with the step. Each gives the one before it a **head start**, which is all that a
 dead closer costs. A late offer can count in the next round of its fragment, with half the weight.
 
+Among several sites, a record may name **averagers**: the best-connected sites, which store the mean of each piece for the others.
+If they die, the others share that work.
+
 With the default plan, rounds are **fitted**: the model has four fragments, and each record sets the step and the bits of the
 next round to fit the link. A slow site then offers **ahead**, for all rounds that pass during its next step.
 
@@ -52,7 +55,8 @@ a round             ``rounds``, ``sender``, ``closer``, ``offers``, ``results``,
 the round leader    ``closing`` (when, and with which weights), ``data_sets``, ``screening``, ``proposal``, ``fitting``
 tensors             ``layout``, ``fragments``, ``anchors``, ``trees`` (as bytes), ``pretrained``
 a changing set      ``freezing``, ``added``, ``unmoved``; ``states`` for tensors without anchors
-speed               ``pace``, ``heartbeats``, ``forecast``
+speed               ``pace``, ``heartbeats``, ``placement`` (of the state), ``forecast``
+many sites          ``averaging``, ``traffic`` (in closed form), ``capacity``
 snapshots           ``snapshots``, ``snapshot_writer``, ``first_snapshot``, ``compact``, ``progress``
 a machine's copy    ``own_copy``, ``keeping``
 a silent store      ``patience``, ``alone`` (its own model), ``reunion`` (rejoining), ``differences``

@@ -35,11 +35,12 @@ async def agree_on_model(
         ValueError: the run has a different model.
     """
     fitted = layout.plan.fit_link and entry.rules.fits_link
-    layout = layout.with_options(layout.wide, fitted, layout.wants_rotation and not entry.rules.first_edition)
+    rotates = layout.wants_rotation and not entry.rules.first_edition
+    layout = layout.with_options(fitted=fitted, rotates=rotates, small_means=entry.rules.has_small_means)
     hosted = await _copy_to_host(entry, layout.describe() | about)
     if hosted is not None:
         about = about | {"start": hosted.record.step}
-        layout = layout.with_options(layout.wide, fitted, hosted.model.get("rotates", False))
+        layout = layout.with_options(rotates=hosted.model.get("rotates", False))
     for feature in features:
         about = about | feature.describe(hosted)
     model = await joining.model_of_run(entry, layout.describe() | about)
@@ -67,13 +68,16 @@ async def _copy_to_host(entry: RunEntry, description: dict[str, Any]) -> Saved |
     Raises:
         ValueError: the copy is of a model with another ``description``.
     """
-    if entry.founder != entry.options.name or await entry.client.names("rounds"):
+    if not entry.hosts or entry.options.folder is None:
+        return None
+    # A long run has very many records, but only a few snapshots.
+    if await entry.client.names("snapshots") or await entry.client.names("rounds"):
         return None
     saved = await own_copy.newest(entry)
     if saved is None or saved.record.step <= description["start"]:
         return None
-    # The run keeps its codec of one bit, and with it the lengths of its messages.
-    if saved.model.get("rotates", False) != description["rotates"]:
+    # The run keeps its codec of one bit, and may get other means. Both change the lengths of its objects.
+    if any(saved.model.get(name, False) != description[name] for name in ("rotates", "small_means")):
         description = description | {"pieces": saved.model["pieces"]}
     try:
         joining.check_model(saved.client, saved.model, description)

@@ -23,7 +23,7 @@ from lightning_dopt_command.store.log import (
     read_record,
 )
 
-from . import added, closing, fitting
+from . import added, averaging, closing, fitting
 from .closing import Quorum, Timing
 from .heartbeats import Heartbeats
 from .joining import WaitReminder, registered
@@ -125,20 +125,19 @@ class Closer:
 
     async def _close(self, uploaded: asyncio.Future[None]) -> Record:
         """Wait for the offers and for the sites that come before this one, and then propose the record."""
-        if self._is_eager() and self.client.store.pushes:
-            await self._download_during(uploaded)
+        if self.client.store.pushes:
+            await self._expect_starters()
+            if self._is_eager():
+                await self._download_during(uploaded)
         # Another site's record cancels this task, but must not cancel the upload.
         await asyncio.shield(uploaded)
-        is_first_round = not self.parent.offers and self.parent.step == self.member.start
-        if is_first_round:
-            self.expected = dict.fromkeys(await registered(self.client), 1.0)
-        elif self.parent.step in self.member.openings:  # these machines continue a run that had ended
-            self.expected = dict.fromkeys(self.member.openings[self.parent.step].readers, 1.0)
+        await self._expect_starters()
 
         is_eager = self._is_eager()
         delay = self._delay(is_eager)
-        # Most sites get the record during this sleep, and so never list the offers.
-        if not is_eager:
+        # Most sites get the record during this sleep, and so never list the offers. The time is that of the others' uploads.
+        if not (is_eager or self.client.store.pushes):
+            self._idle_since = now()
             await asyncio.sleep(delay)
         began = now()
         await self._find_late()
@@ -147,24 +146,27 @@ class Closer:
             await self._find_late()
         return await self._propose()
 
+    async def _expect_starters(self) -> None:
+        """Expect the sites that begin or continue the run with this round, of which no record tells."""
+        if not self.parent.offers and self.parent.step == self.member.start:
+            self.expected = dict.fromkeys(await registered(self.client), 1.0)
+        elif self.parent.step in self.member.openings:
+            self.expected = dict.fromkeys(self.member.openings[self.parent.step].readers, 1.0)
+
     def _is_eager(self) -> bool:
         """Return whether this site downloads offers as they appear; see :data:`FEW`."""
-        return len(self.expected) <= FEW and not self._uses_means(len(self.expected))
-
-    def _uses_means(self, sites: int) -> bool:
-        # Sites race to create a mean, which the store of a named closer cannot decide.
-        if self.options.closer is not None:
-            return False
-        pieces = self.round.pieces
-        mean_bytes = sum(piece.mean_bytes for piece in pieces)
-        return closing.uses_means(self.options.averaging, sites, len(pieces), self.round.nbytes, mean_bytes)
+        member, sites = self.member, len(self.expected)
+        has_averagers = bool(averaging.averagers(member, self.parent.on_time.values()))
+        if not self.parent.offers:
+            has_averagers = member.rules.has_small_means and self.client.store.pushes and member.founder is not None
+        return sites <= FEW and not averaging.uses_means(member, self.round, sites, has_averagers)
 
     def _delay(self, is_eager: bool) -> float:
         """Return the seconds that this site leaves to those before it in the order of closers."""
         if self.options.closer is not None:
             return 0.0
         # Requests to a host cost nothing, so all try at once, and the site that is nearest to it wins.
-        if is_eager and self.client.store.pushes:
+        if self.client.store.pushes and (is_eager or self.member.hosts):
             return 0.0
         living = frozenset(self.expected.keys() - self.heartbeats.overdue(now()))
         order = closing.order(self.step, living)
@@ -228,14 +230,12 @@ class Closer:
     async def _propose(self) -> Record:
         """Check the offers, try to create the record, and return the one that all sites read."""
         candidates = self._candidates()
-        means = self._uses_means(len(candidates))
-        offers: list[Offer] = []
-
-        async def check(key: OfferKey) -> None:
-            # With means, the site that averages a piece checks it.
-            offers.append(await self._checks.start(key, with_pieces=not means))
-
-        await each(check, candidates, min(OFFERS_AT_ONCE, len(candidates)))
+        offers = await self._checked(candidates, with_pieces=False)
+        chosen = averaging.averagers(self.member, (offer for offer in offers if offer.step == self.step))
+        means = averaging.uses_means(self.member, self.round, len(candidates), bool(chosen))
+        # With means, the site that averages a piece checks it.
+        if not means:
+            offers = await self._checked(candidates, with_pieces=True)
         # The parent is read again to notice a store that has let another site overwrite it.
         stopped, parent, existing = await asyncio.gather(
             stopping.is_requested(self.client),
@@ -253,6 +253,15 @@ class Closer:
         )
         content = proposal.record(means, stopped, time.time()).encode()
         return parse_record(await self.member.decide(at("rounds", self.step), content))
+
+    async def _checked(self, keys: Sequence[OfferKey], with_pieces: bool) -> list[Offer]:
+        offers: list[Offer] = []
+
+        async def check(key: OfferKey) -> None:
+            offers.append(await self._checks.start(key, with_pieces))
+
+        await each(check, keys, min(OFFERS_AT_ONCE, len(keys)))
+        return offers
 
     async def _wait_for_parent(self) -> Record:
         """Wait for the previous record. This site has read it before, so a store that lacks it is away, not forked."""

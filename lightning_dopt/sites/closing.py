@@ -31,6 +31,8 @@ SNAPSHOT_ROUNDS = 10
 """Fewest rounds between two snapshots."""
 BEATING_SITES = 32
 """Most sites that write heartbeats. Among many, one has usually died too recently to be missed."""
+MANY = 32
+"""Sites above which even the mean of one small piece pays, since all others save their requests."""
 UPLOAD_COST = 4.0
 """Time of a byte uploaded, in bytes downloaded."""
 
@@ -275,14 +277,13 @@ def common_fingerprint(offers: Iterable[Offer], length: int) -> tuple[float, ...
 
 
 def uses_means(averaging: Averaging, sites: int, pieces: int, message_bytes: float, mean_bytes: float) -> bool:
-    """Return whether sites read means of pieces, because that takes less time than reading all offers."""
+    """Return whether means that all sites compute for each other take less time than reading all offers."""
     if averaging != "auto":
         return averaging == "pieces"
     share = math.ceil(pieces / max(sites, 1)) / max(pieces, 1)
     everything = (sites - 1) * message_bytes
     # A site downloads its share of all messages, uploads the means of that share, and downloads all means.
     by_pieces = share * (sites * message_bytes + UPLOAD_COST * mean_bytes) + mean_bytes
-    # Among many sites even the mean of one small piece pays, since all others save their requests.
-    if sites > 32:
+    if sites > MANY:
         return everything > 2 * mean_bytes
     return everything > 1.25 * by_pieces + 4e6  # the second hop takes as long as a few megabytes

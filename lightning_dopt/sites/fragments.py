@@ -14,7 +14,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.memory import release_freed_memory
 from lightning_dopt._utils.random import key
-from lightning_dopt.compress import Int8
+from lightning_dopt.compress import Int4, Int8
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.packing import Packing
@@ -32,7 +32,10 @@ SMALLEST, LARGEST = 1 << 18, 1 << 23
 """Bytes of a piece. Small ones waste requests; large ones time out on slow links."""
 BLOCK = 4096
 """Pieces begin at multiples of this, so that codecs with blocks give the same values as for the whole message."""
-_MEANS = Int8(stochastic=True)
+SMALL_MEANS, _FINE_MEANS = Int4(stochastic=True), Int8(stochastic=True)
+"""The codecs of means. Unbiased rounding needs no error feedback, so any site can take over from one that has died."""
+_COARSE = 5 / 8
+"""Bytes for each value of a message up to which its own error is larger than that of a small mean."""
 
 Shapes = Mapping[str, Sequence[int]]
 
@@ -76,10 +79,10 @@ class StoredPiece:
 
     @cached_property
     def _mean_packing(self) -> Packing | None:
-        """Means of exact messages stay exact; others take unbiased 8 bits."""
+        """Means of exact messages stay exact."""
         if self.packing is None:
             return None
-        return Packing([(_MEANS, [0])], [(self.numel,)])
+        return Packing([(self.fragment.mean_codec, [0])], [(self.numel,)])
 
     def of(self, offer: Offer) -> StoredPiece:
         """Return the piece with the packing that an offer has used. Written weights are not compressed."""
@@ -172,6 +175,7 @@ class FlatFragment:
             self.numel += self.fields[-1].numel
         self.names = [field.name for field in self.fields]
         self.pieces: list[StoredPiece] = []
+        self.mean_codec: Compressor = _FINE_MEANS
         self._model_dtype = dtype
         if wide and self._moments:
             self.dtype = torch.float64
@@ -184,9 +188,13 @@ class FlatFragment:
         of_model = self.sync.outer.without_momentum(self.sender)
         return [name for name in self.names if name in of_model]
 
-    def cut(self, first: int, elements: int | None) -> None:
+    def cut(self, first: int, elements: int | None, small_means: bool = False) -> None:
         """Cut the fragment into pieces, numbered from ``first``; ``elements`` sets their size."""
         compressor, memory = as_compressor(self.sync.codec)
+        # A large matrix tells the bits of a codec, without the scales that weigh on small tensors.
+        large = [(1024, 1024)]
+        if small_means and Packing(compressor.parts(large), large).nbytes <= _COARSE * 1024**2:
+            self.mean_codec = SMALL_MEANS
         size = elements or self._piece_size(compressor)
         parts = compressor.parts([field.shape for field in self.fields])
         first_codec, _ = parts[0]

@@ -26,6 +26,8 @@ from . import compact, fitting
 from .fragments import FlatFragment, Shapes, StoredPiece
 from .options import OWNER
 
+_OPTIONS = ("wide", "fitted", "rotates", "small_means")
+
 
 def check_plan(plan: Plan) -> None:
     """Check that sites can follow a plan.
@@ -96,6 +98,7 @@ class Layout:
         wide: See :class:`FlatFragment`; runs of earlier releases are without.
         fitted: Whether the rounds fit the link. Records then set their steps, and only :meth:`round_after` knows them.
         rotates: Whether a plan with one bit rotates its changes; runs before format 3 never do.
+        small_means: Whether the means of coarse messages have four bits; before format 4 they have eight.
 
     Raises:
         ValueError: a parameter is in no sync, or in two.
@@ -116,12 +119,14 @@ class Layout:
         wide: bool = True,
         fitted: bool = False,
         rotates: bool = False,
+        small_means: bool = True,
     ) -> None:
         self.plan = plan
         self.dtype = dtype
         self.wide = wide
         self.fitted = fitted
         self.rotates = rotates
+        self.small_means = small_means
         self._arguments = plan, parameters, buffers, dtype, piece_elements
         self.shapes = {name: list(shape) for name, shape in {**parameters, **(buffers or {})}.items()}
         sizes = {name: math.prod(shape) for name, shape in parameters.items()}
@@ -147,7 +152,7 @@ class Layout:
             self.fragments[-1].slot = self.fragments[0].slot
         pieces = 0
         for fragment in self.fragments:
-            fragment.cut(pieces, piece_elements)
+            fragment.cut(pieces, piece_elements, small_means)
             pieces += len(fragment.pieces)
         self.first_count = len(self.fragments)
         """The number of fragments that the run has begun with."""
@@ -158,7 +163,7 @@ class Layout:
         """Append a fragment to the rounds from now on. Return it, or the equal one that was removed before."""
         fragment = self._added.setdefault(tuple(fragment.names), fragment)
         if not fragment.pieces:
-            fragment.cut(sum(len(other.pieces) for other in self.fragments), self._piece_elements)
+            fragment.cut(sum(len(other.pieces) for other in self.fragments), self._piece_elements, self.small_means)
         self.fragments.append(fragment)
         return fragment
 
@@ -168,13 +173,14 @@ class Layout:
 
     def as_in(self, model: Mapping[str, Any]) -> Layout:
         """Return this layout as the run with this ``model.json`` stores it."""
-        return self.with_options(model.get("wide", False), model.get("fitted", False), model.get("rotates", False))
+        return self.with_options(**{name: model.get(name, False) for name in _OPTIONS})
 
-    def with_options(self, wide: bool, fitted: bool, rotates: bool) -> Layout:
-        """Return the layout of the same tensors with these options."""
-        if (wide, fitted, rotates) == (self.wide, self.fitted, self.rotates):
+    def with_options(self, **changed: bool) -> Layout:
+        """Return the layout of the same tensors with other values of some flags of the constructor."""
+        options = {name: getattr(self, name) for name in _OPTIONS}
+        if options == options | changed:
             return self
-        layout = Layout(*self._arguments, wide, fitted, rotates)
+        layout = Layout(*self._arguments, **options | changed)
         layout.sparse_changes = self.sparse_changes
         for fragment in layout.fragments:
             fragment.sender = self.fragments[0].sender
@@ -281,9 +287,7 @@ class Layout:
         return {
             "period": self.period,
             "dtype": str(self.dtype).removeprefix("torch."),
-            "wide": self.wide,
-            "fitted": self.fitted,
-            "rotates": self.rotates,
+            **{name: getattr(self, name) for name in _OPTIONS},
             "shapes": self.shapes,
             "fragments": [{"names": f.names, "buffers": f.buffers} for f in self.fragments],
             "pieces": [[p.numel, p.nbytes, p.mean_bytes] for f in self.fragments for p in f.pieces],

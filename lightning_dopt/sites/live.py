@@ -18,7 +18,7 @@ from lightning_dopt.outer.bounded import Peaks
 from lightning_dopt.sync.apply import Rebase, Replace
 
 from .anchors import Anchor
-from .fragments import FlatFragment
+from .fragments import LARGEST, FlatFragment
 from .layout import Round
 
 T = TypeVar("T")
@@ -130,6 +130,7 @@ class Live:
                 step=due.step,
                 device=fragment.device,
                 leaves=leaves,
+                at_once=_at_once(anchor),
             )
             await self.weights.use(fragment.names, take, changes=True)
             work.treated_steps = work.steps
@@ -221,6 +222,13 @@ class Live:
         for name, residual in anchor.residuals.items():
             residual.copy_(saved["residuals"][name])
         await self.weights.write(saved["live"] or fragment.tensors(anchor.values))
+
+
+def _at_once(anchor: Anchor) -> int:
+    """Return the elements of a batch of own steps. State is offloaded because the device has no room for one."""
+    if anchor.values.device != anchor.fragment.device:
+        return 0
+    return 1 << 18 if anchor.values.is_cpu else LARGEST
 
 
 def _rebase(anchor: Anchor, sent: Tensor, live: Mapping[str, Tensor]) -> None:

@@ -40,6 +40,10 @@ class Member(RunEntry):
     """Numbers of the ended sites that ``min_sites`` did not wait for in the last check."""
     link: Busy = field(default_factory=Busy)
     """The time in which pieces of offers travel to or from this site."""
+    downloads: Busy = field(default_factory=Busy)
+    """The time in which pieces of offers and means travel to this site."""
+    downloaded: int = 0
+    """Their bytes."""
     returned_models: dict[int, list[Blob]] = field(default_factory=dict)
     """The model that this site has last uploaded after training alone, by the step in its key."""
     openings: dict[int, Calendar] = field(default_factory=dict)
@@ -114,6 +118,7 @@ class Member(RunEntry):
         Raises:
             DamagedError: the piece is missing or damaged.
         """
-        with self.link.during():
+        with self.link.during(), self.downloads.during():
             content = await needed(self.client, at("data", offer.step, offer.site, piece.number))
+        self.downloaded += piece.of(offer).nbytes
         return anchors.message_of(content, piece.of(offer).nbytes)

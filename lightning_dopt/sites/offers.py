@@ -51,6 +51,9 @@ class OfferChecks:
         self.missed_record: Record | None = None
         """The record of the round that the late offers were made for."""
         self._tasks: dict[OfferKey, asyncio.Future[Offer]] = {}
+        self._with_pieces: set[OfferKey] = set()
+        self._contents: dict[OfferKey, bytes] = {}
+        """The offers that were read whole, for a second check with their pieces."""
         downloads = DOWNLOADS
         if max(piece.nbytes for piece in pieces) > LARGEST / 2:
             downloads //= 2
@@ -60,8 +63,10 @@ class OfferChecks:
 
     def start(self, key: OfferKey, with_pieces: bool) -> asyncio.Future[Offer]:
         """Begin to check an offer, unless that has begun. The result has the norm of the pieces, or the offer's problem."""
-        if key not in self._tasks:
+        if key not in self._tasks or (with_pieces and key not in self._with_pieces):
             self._tasks[key] = asyncio.ensure_future(self._check(key, with_pieces))
+        if with_pieces:
+            self._with_pieces.add(key)
         return self._tasks[key]
 
     async def finish(self, offers: Iterable[Offer]) -> None:
@@ -79,19 +84,21 @@ class OfferChecks:
         site, step = key
         # This stands in the record if the offer cannot be read at all.
         offer = Offer(site, str(number_of(site)), step)
-        is_own = key in self.messages
+        is_own = key in self.messages and key.site == self.own.site
 
         async def read() -> Offer | None:
             nonlocal offer
             try:
-                content = await self.client.read_expected(at("offers", step, site))
-                offer = Offer.parse(content or b"", site, step)
+                content = self._contents.get(key) or await self.client.read_expected(at("offers", step, site)) or b""
+                offer = Offer.parse(content, site, step)
+                self._contents[key] = content
                 if offer.parent != self._parent_hash(step):
                     return replace(offer, problem=log.OTHER_HISTORY)
                 if is_own or offer.problem or not offer.samples:
                     return offer
                 # A round with written weights takes no means, so no later check would see these pieces.
                 if with_pieces or offer.written:
+                    self._with_pieces.add(key)
                     return await self._measure(offer)
                 return offer
             except DamagedError:

@@ -17,6 +17,7 @@ from lightning_dopt_command.store.log import Offer, at, read_record
 
 from . import data_sets, fitting
 from .closing import BEATING_SITES, SLACK, Timing
+from .fragments import LARGEST
 from .heartbeats import BEHIND_SILENCE, Heartbeats
 from .history import History
 from .tasks import Tasks
@@ -55,6 +56,8 @@ class Pace:
         self.client = history.client
         self.upload_rate = 0.0
         """Bytes per second of this site's last upload."""
+        self.download_rate = 0.0
+        """The same for the changes or means of its last round; 0 if other downloads have shared the line."""
         self.uploads: deque[tuple[int, float]] = deque(maxlen=16)
         """Bytes and seconds of its last uploads."""
         self.offered = -1
@@ -98,6 +101,17 @@ class Pace:
         began = now()
         yield
         self._stalls.append(now() - began)
+
+    @contextmanager
+    def downloading(self) -> Iterator[None]:
+        """Measure :attr:`download_rate` during a round."""
+        member = self.member
+        seconds, nbytes, received = member.downloads.seconds, member.downloaded, self.client.traffic.received
+        yield
+        seconds = member.downloads.seconds - seconds
+        nbytes = member.downloaded - nbytes
+        is_shared = self.client.traffic.received - received > nbytes + LARGEST
+        self.download_rate = 0.0 if is_shared or self.is_alone or not seconds else nbytes / seconds
 
     @property
     def computing_seconds(self) -> float:

@@ -51,6 +51,7 @@ def _after_trial(model: FlatFragment, device: torch.device) -> Tensor:
     """Return a small anchor after some rounds with all kinds of messages, which are encoded on the host."""
     fragment = FlatFragment(model.sync, _SHAPES, model.dtype, model.seed)
     fragment.slot = model.slot
+    fragment.mean_codec = model.mean_codec
     fragment.cut(0, None)
     generator = torch.Generator().manual_seed(0)
 

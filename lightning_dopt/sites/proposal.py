@@ -10,7 +10,7 @@ from lightning_dopt_command.store import log
 from lightning_dopt_command.store.calendar import Calendar
 from lightning_dopt_command.store.log import Offer, Record
 
-from . import closing, compact, data_sets, differences, fitting
+from . import averaging, closing, compact, data_sets, differences, fitting
 from .member import Member
 from .screening import Screen
 
@@ -80,6 +80,8 @@ class Proposal:
             still=self.still,
             time=round(time, 1),
         )
+        if record.means:
+            record = replace(record, averagers=averaging.averagers(self.member, self.counted_on_time))
         if self._needs_snapshot(record):
             fastest_uploader = max(self.counted_on_time, key=lambda offer: offer.upload, default=self.own)
             record = replace(record, snapshot=fastest_uploader.site, tail_rounds=0, tail_bytes=0)

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.profiling import phase
+from lightning_dopt.sync.ladder import FRAGMENTS
 from lightning_dopt_command.store import log
 from lightning_dopt_command.store.client import DamagedError, each
 from lightning_dopt_command.store.log import Offer, Record, Term, at, read_record
@@ -24,6 +25,9 @@ from .layout import Round
 from .member import Member, Messages
 from .pretrained import Lookup
 from .snapshots import DOWNLOADS
+
+AVERAGED_AT_ONCE = 3
+"""Pieces that a site averages at a time, if it computes the means for all. Their requests then overlap."""
 
 
 class Result:
@@ -187,22 +191,31 @@ class Result:
     async def _from_means(self) -> None:
         """Read the means of all pieces. Compute those that fall to this site, and those that others fail to deliver."""
         record = self.record
-        averagers = frozenset(offer.number for offer in record.counted if offer.step == record.step)
-        sites = max(len(averagers), 1)
-        head_starts = self._head_starts(averagers)
+        on_time = frozenset(offer.number for offer in record.counted if offer.step == record.step)
+        sites = max(len(on_time), 1)
+        head_starts = self._head_starts(frozenset(record.averagers) or on_time)
+        is_chosen = self.member.number in record.averagers
+        if record.averagers and not is_chosen:
+            head_starts = {number: 1.0 + starts for number, starts in self._head_starts(on_time).items()}
         timing = Timing.of(record.step_seconds * self.round.period, sites, None)
         # The seconds after which the next site takes a piece over.
         overdue = 0.0
         if not self.reads_only:
-            overdue = self._averaging_seconds(sites) + timing.head_start
+            overdue = self._averaging_seconds(len(record.averagers) or sites) + timing.head_start
+        # Taking over from a far better link costs much, and the chosen sites may need a whole interval for their arithmetic.
+        if record.averagers and not self.reads_only:
+            overdue += record.step_seconds * max(self.round.delay, self.round.period / FRAGMENTS)
         wait = WaitReminder(self.client.warn)
+        progress, listed = 0.0, 0
         averaging: asyncio.Future[None] | None = None
         try:
             while True:
                 names = await self.client.names(at("means", record.step))
                 ready = [piece for number, piece in self._missing.items() if str(number) in names]
+                if record.averagers and not is_chosen and len(names) > listed and averaging is None:
+                    progress, listed = wait.waited, len(names)
                 # Once half of the means exist, the others should take about as long.
-                if 2 * len(names) >= len(self.pieces):
+                if not record.averagers and 2 * len(names) >= len(self.pieces):
                     overdue = min(overdue, 1.2 * wait.waited + timing.head_start)
 
                 if averaging is not None and averaging.done():
@@ -210,9 +223,11 @@ class Result:
                     averaging = None
                 if averaging is None:
                     absent = [piece for piece in self._missing.values() if piece not in ready]
-                    own = [piece for piece in absent if wait.waited >= overdue * head_starts[piece.number]]
+                    own = [piece for piece in absent if wait.waited - progress >= overdue * head_starts[piece.number]]
                     if own:
-                        averaging = asyncio.ensure_future(each(self._average, own, 1))
+                        averaging = asyncio.ensure_future(
+                            each(self._average, own, AVERAGED_AT_ONCE if is_chosen else 1)
+                        )
 
                 await each(self._read_mean, ready, min(DOWNLOADS, len(ready)))
                 if not self._missing:
@@ -240,7 +255,11 @@ class Result:
 
     def _averaging_seconds(self, sites: int) -> float:
         """Estimate the seconds for a site to average its pieces, if it downloads no faster than sites upload."""
-        rate = median([offer.upload for offer in self.record.counted if offer.upload] or [1e6])
+        chosen = self.record.averagers
+        rates = [
+            offer.upload for offer in self.record.counted if offer.upload and (not chosen or offer.number in chosen)
+        ]
+        rate = median(rates or [1e6])
         piece = max(self.pieces, key=lambda piece: piece.nbytes)
         return math.ceil(len(self.pieces) / sites) * (len(self.record.counted) * piece.nbytes + piece.mean_bytes) / rate
 
@@ -323,8 +342,10 @@ class Result:
         return [index for index in suspects if norms[index] > limit * counted[index].norm]
 
     async def _read_mean(self, piece: StoredPiece) -> None:
-        content = await self.client.read_expected(at("means", self.record.step, piece.number))
+        with self.member.downloads.during():
+            content = await self.client.read_expected(at("means", self.record.step, piece.number))
         if content is not None:
+            self.member.downloaded += piece.mean_bytes
             self._use_mean(piece, content)
 
     def _use_mean(self, piece: StoredPiece, content: bytes) -> None:

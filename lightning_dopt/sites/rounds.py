@@ -19,6 +19,7 @@ from lightning_dopt.sync.ladder import BITS, Rung
 from lightning_dopt_command.store.log import Offer, Record
 
 from .anchors import fingerprint
+from .capacity import Admission, PayoffNotice
 from .data_sets import DataSetNotice
 from .features.base import SiteFeature
 from .fragments import FlatFragment
@@ -27,7 +28,6 @@ from .layout import Round
 from .live import FragmentWork, Live
 from .pace import Pace
 from .patience import Patience
-from .payoff import PayoffNotice
 from .sender import OfferSender, Outcome
 from .snapshot_writer import SnapshotWriter
 from .standing import Company, Standing
@@ -84,7 +84,8 @@ class StoreRounds:
         """See :attr:`Offer.newcomer`."""
         self.pending: deque[PendingRound] = deque()
         """Oldest first. Only a slow site has several."""
-        self._payoff = PayoffNotice(self.client.warn)
+        self._payoff = PayoffNotice(pace)
+        self._admission = Admission(pace)
         self._data_sets = DataSetNotice(self.client.say)
         self._announced_rung: Rung | None = None
 
@@ -232,6 +233,7 @@ class StoreRounds:
         keeps_steps = self._keeps_later_steps(pending, record, own)
         self._note_result(own)
         if pending.sent is not None:
+            await self._admission.on_applied(record)
             self.freezing.compare(pending.still, record, pending.fragments)
             if outcome.result is not None:
                 for feature in self.features:

@@ -44,6 +44,10 @@ class Rules:
     """Whether the machines that start an epoch together tell each other the length of their data."""
     has_plain_names: bool
     """Whether the names of tensors leave out wrappers, such as that of ``torch.compile``."""
+    has_small_means: bool
+    """Whether means have four bits, and are computed by the best-connected sites."""
+    has_capacity: bool
+    """Whether a machine that makes the run slower is turned away."""
     checks_itself: bool
     shares_evaluations: bool
     """Whether the Trainer of transformers has the same metrics and the same best model on all machines."""
@@ -71,6 +75,8 @@ class Rules:
             divides_any_order=run_format >= 4,
             agrees_on_lengths=run_format >= 4,
             has_plain_names=run_format >= 4,
+            has_small_means=run_format >= 4,
+            has_capacity=run_format >= 4,
             checks_itself=run_format >= 4 and has_launcher,
             shares_evaluations=run_format >= 4 and has_launcher,
         )

@@ -151,7 +151,8 @@ class OfferSender:
         if record is not None:
             if not is_too_old:
                 self._start_upload(offer, pieces, messages, {})
-            return Outcome(record, await self.history.result(record, messages, parent))
+            with self.pace.downloading():
+                return Outcome(record, await self.history.result(record, messages, parent))
 
         attachments: dict[str, bytes] = {}
         if pieces:
@@ -159,8 +160,9 @@ class OfferSender:
                 attachments |= await feature.attachments(offer, due.fragments)
         uploaded = self._start_upload(offer, pieces, messages, attachments)
         closer = Closer(self.member, parent, offer, messages, self._timing(is_early), self.pace.heartbeats)
-        record = await closer.record(uploaded)
-        result = await self._result(record, messages, parent, due)
+        with self.pace.downloading():
+            record = await closer.record(uploaded)
+            result = await self._result(record, messages, parent, due)
 
         # Written weights and the model of a returning site are larger than the messages of later rounds will be.
         is_typical = offer.site in record.on_time and record.merged is None and not offer.written

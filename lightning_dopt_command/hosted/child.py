@@ -38,7 +38,7 @@ class Child:
         self._guard = subprocess.Popen(watch, stdin=subprocess.PIPE, bufsize=0, pass_fds=[lock], start_new_session=True)
         try:
             self._process = subprocess.Popen(
-                _with_program(command, environment), env=environment, start_new_session=True
+                [program(command[0]) or command[0], *command[1:]], env=environment, start_new_session=True
             )
         except OSError as error:
             self._guard.communicate()
@@ -87,8 +87,6 @@ class Child:
         return True
 
 
-def _with_program(command: Sequence[str], environment: Mapping[str, str]) -> list[str]:
-    """Find a program beside this one if the path lacks it, as when the user has not activated the environment."""
-    if shutil.which(command[0], path=environment.get("PATH")) is not None:
-        return list(command)
-    return [shutil.which(command[0], path=sysconfig.get_path("scripts")) or command[0], *command[1:]]
+def program(name: str) -> str | None:
+    """Find a program, also beside this one: the user may not have activated the environment."""
+    return shutil.which(name) or shutil.which(name, path=sysconfig.get_path("scripts"))

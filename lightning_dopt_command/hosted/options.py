@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
 
 from lightning_dopt_command.errors import RefusalError
+from lightning_dopt_command.hosted.child import program
 from lightning_dopt_command.store import log, weights
 from lightning_dopt_command.store.host import invitation
 
@@ -51,6 +51,7 @@ class LauncherOptions:
     allow_changes: bool
     local_fits: bool
     weight: str | None
+    stay: bool
 
 
 @dataclass(frozen=True)
@@ -91,6 +92,8 @@ class _LauncherParser(argparse.ArgumentParser):
             "`samples` on all machines says that all data are random parts of one data set"
         )
         self.add_argument("--weight", metavar="NUMBER|samples", help=weight)
+        stay = "train even if this machine makes the run slower (default: it is turned away in its first minutes)"
+        self.add_argument("--stay", action="store_true", help=stay)
 
     def error(self, message: str) -> NoReturn:
         raise RefusalError(message)
@@ -112,7 +115,7 @@ class _LauncherParser(argparse.ArgumentParser):
             weights.parse(given.weight, "--weight ")
         if given.name is not None and not log.NAME.fullmatch(given.name):
             raise RefusalError(f"--name {given.name!r}: must be a letter or digit, then at most 79 of these or . _ -")
-        if command and shutil.which(command[0]) is None:
+        if command and program(command[0]) is None:
             raise RefusalError(f"{command[0]}: command not found")
         return {"command": command, **vars(given)}
 

@@ -27,6 +27,7 @@
     epochs/<step>/calendar        the epoch that follows from these
     checks/<number>/<start>-<count>   what a machine has observed of its data and its model, which the others compare
     batches/<label>/<site>        a hash of the first batches of a plain loop, which machines compare
+    capacity/<site>               what a machine has measured of the host's line
     alive/<site>.<...>            a heartbeat, which the site's next one replaces
     ended/<site>                  it has finished, so ``min_sites`` does not wait for it
     readings/<site>/<count>       speed, losses and bytes of a site, only for ``dopt status`` and ``dopt watch``
@@ -37,7 +38,8 @@
 Format 2 has added rounds that fit the link, and sites that train alone and return. A run of format 1 has neither, and its offers
 and records get none of their fields, so that sites of earlier releases can still take part in it.
 Format 3 has added what makes a script mean the same on all machines, the usual size of changes, and compact forms of large models.
-Format 4 has added the data of an offer, by which it is weighed, the notes of features, and a key for hashes of samples and texts.
+Format 4 has added the data of an offer, by which it is weighed, the notes of features, a key for hashes of samples and texts,
+and means of four bits, which the best-connected sites compute.
 Runs of earlier formats keep their length and their rules.
 """
 
@@ -62,7 +64,7 @@ RUN, MODEL, STOP, CONSTANTS, LEFT = "run.json", "model.json", "stop", "constants
 ALIVE, ENDED, FOUNDER = "alive", "ended", "founder"
 ALONE, ALONE_PARTS = "alone", "alone-parts"
 READY, MACHINES, CALENDARS = "ready", "machines", "calendars"
-EPOCHS, CHECKS = "epochs", "checks"
+EPOCHS, CHECKS, CAPACITY = "epochs", "checks", "capacity"
 ADDED, ADDED_PARTS = "added", "added-parts"
 STATES, STATE_PARTS = "states", "state-parts"
 CONSTANT_PARTS = "constant-parts"
@@ -384,6 +386,8 @@ class Record:
     fingerprint: tuple[float, ...] = ()
     means: bool = False
     """Whether sites read means of pieces instead of all offers."""
+    averagers: tuple[int, ...] = ()
+    """The numbers of the sites that compute these means; none if all counted sites share that work."""
     snapshot: str = ""
     """The site that writes a snapshot after this round, if one is due."""
     tail_rounds: int = 0
@@ -481,7 +485,7 @@ class Record:
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.compare}
         # Sites of earlier releases cannot read a record with fields that they do not know.
         for f in fields(self):
-            if f.name in (*_SINCE_FORMAT_2, *_SINCE_FORMAT_3) and values[f.name] == f.default:
+            if f.name in (*_SINCE_FORMAT_2, *_SINCE_FORMAT_3, *_SINCE_FORMAT_4) and values[f.name] == f.default:
                 del values[f.name]
         if self.setting is not None:
             values["setting"] = self.setting.plain()
@@ -494,6 +498,7 @@ class Record:
 
 _SINCE_FORMAT_2 = ("setting", "samples", "replicas", "without_momentum", "returned", "calendar")
 _SINCE_FORMAT_3 = ("added", "still", "usual", "total_bytes", "compact", "exact", "served", "last_returns", "hashes")
+_SINCE_FORMAT_4 = ("averagers",)
 
 
 @lru_cache(maxsize=2)  # simulated sites share a process
@@ -501,7 +506,7 @@ def parse_record(content: bytes) -> Record:
     """Read a record."""
     given = json.loads(content)
     given["offers"] = tuple(Offer(**offer) for offer in given["offers"])
-    for name in ("fingerprint", "still", "without_momentum", "exact", "served", "hashes"):
+    for name in ("fingerprint", "still", "without_momentum", "exact", "served", "hashes", "averagers"):
         given[name] = tuple(given.get(name, ()))
     given["last_returns"] = tuple(map(tuple, given.get("last_returns", ())))
     if "usual" in given:

@@ -356,6 +356,11 @@ class BucketStore(Store):
         return list(await self.lengths(folder))
 
     @override
+    async def keys_after(self, folder: str, key: str) -> list[str]:
+        with self._translated():
+            return [entry["path"] for entry in await self._reader.list(folder, offset=key).collect_async()]
+
+    @override
     async def lengths(self, folder: str) -> dict[str, int]:
         with self._translated():
             return {entry["path"]: entry["size"] for entry in await self._reader.list(folder).collect_async()}

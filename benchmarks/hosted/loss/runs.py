@@ -24,6 +24,7 @@ from lightning_dopt.sites.layout import Layout
 from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.sites.site import Site
 from lightning_dopt.sync.ladder import Rung
+from lightning_dopt_command.store.stores import Store
 from tests.support.virtual_host import HostBucket, HostLink
 from tests.support.virtual_sites import Tensors
 from tests.support.virtual_store import run_virtually
@@ -52,10 +53,10 @@ def train(job: Job, others: Sequence[Machine], rate: float, seed: int) -> dict[s
         and ``round``, the steps of the most frequent round.
     """
     bucket = HostBucket()
-    machines = [_Training(job, machine, number, rate, seed) for number, machine in enumerate([Machine(), *others])]
+    machines = [Training(job, machine, number, rate, seed) for number, machine in enumerate([Machine(), *others])]
 
     async def story() -> None:
-        entries = [await machine.enter(bucket) for machine in machines]
+        entries = [await machine.enter(_link(bucket, machine.number), f"m{machine.number}") for machine in machines]
         await asyncio.gather(*(machine.train(entry) for machine, entry in zip(machines, entries, strict=True)))
 
     run_virtually(story())
@@ -70,6 +71,10 @@ def train(job: Job, others: Sequence[Machine], rate: float, seed: int) -> dict[s
     }
 
 
+def _link(bucket: HostBucket, number: int) -> HostLink:
+    return HostLink(bucket, ROUND_TRIP, MBIT * 1e6 / 8) if number else HostLink(bucket)
+
+
 def rung_of_fixed_ranks(job: Job) -> Rung:
     """Return the rung that ``slow_link`` takes on two fixed ranks with the same steps and link."""
     shapes = {name: p.shape for name, p in model_of(job, 0).named_parameters() if p.requires_grad}
@@ -78,26 +83,33 @@ def rung_of_fixed_ranks(job: Job) -> Rung:
     return rung
 
 
-class _Training:
+class Training:
     """The loop of one machine."""
 
-    def __init__(self, job: Job, machine: Machine, number: int, rate: float, seed: int) -> None:
+    def __init__(
+        self,
+        job: Job,
+        machine: Machine,
+        number: int,
+        rate: float,
+        seed: int,
+        shares: int = 2,
+        step: float = STEP_SECONDS,
+    ) -> None:
+        self.step_seconds = step * machine.slower
         self.job, self.machine, self.number, self.rate = job, machine, number, rate
         self.model = model_of(job, seed)
         self.weights = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
         self.optimizer = job.make_optimizer(list(self.weights.values()), rate)
-        self.batches = iter(job.indices(number, 2, seed))
+        self.batches = iter(job.indices(number, shares, seed))
         self.plan = dopt.plans.slow_link()
         self.samples, self.seconds = 0, 0.0
         self.rounds: Counter[int] = Counter()
 
-    async def enter(self, bucket: HostBucket) -> joining.Entry:
-        link = HostLink(bucket, ROUND_TRIP, MBIT * 1e6 / 8) if self.number else HostLink(bucket)
-        return await joining.enter(
-            link, SiteOptions(f"m{self.number}"), self.plan, print, f"{self.number:08x}", _ignore
-        )
+    async def enter(self, store: Store, name: str) -> joining.RunEntry:
+        return await joining.enter(store, SiteOptions(name), self.plan, print, f"{self.number:08x}", _ignore)
 
-    async def train(self, entry: joining.Entry) -> None:
+    async def train(self, entry: joining.RunEntry) -> None:
         layout = Layout(self.plan, {name: p.shape for name, p in self.weights.items()})
         traits = ReplicaTraits(self.plan, InnerOptimizers([self.optimizer], self.weights), roles_of(self.model))
         for fragment in layout.fragments:
@@ -111,7 +123,7 @@ class _Training:
             site.member.data = f"part {self.number}"
         clock = asyncio.get_running_loop().time
         began = clock()
-        seconds = STEP_SECONDS * self.machine.slower
+        seconds = self.step_seconds
         while not site.ended:
             site.skip()
             await asyncio.sleep(seconds)

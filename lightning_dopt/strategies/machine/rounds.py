@@ -360,16 +360,17 @@ class SiteRounds:
         if self.leader.leads:
             self.clock.wait()
             self._report_times()
-        self.tensors.check(may_freeze=self.rules.shares_whole_model)
-        self.assigned.look()
-        for feature in self.features:
-            feature.before_sync()
-        # Writes of the user's code are looked for before the sync, which writes weights itself.
-        self.writes.compare()
-        self._report_work()
-        began = time.perf_counter()
-        with phase("wait"):
-            state = self.rewrite(on_leader)
+        with self.tensors.at_rest():
+            self.tensors.check(may_freeze=self.rules.shares_whole_model)
+            self.assigned.look()
+            for feature in self.features:
+                feature.before_sync()
+            # Writes of the user's code are looked for before the sync, which writes weights itself.
+            self.writes.compare()
+            self._report_work()
+            began = time.perf_counter()
+            with phase("wait"):
+                state = self.rewrite(on_leader)
         self.account.count_wait(time.perf_counter() - began)
         # The moments of weights that were not finite or far off would spoil the restored ones.
         if state["spoiled"]:

@@ -76,6 +76,7 @@ class SiteTensors:
     ) -> None:
         self.module = module
         self.named = named
+        self._present: dict[str, Tensor] | None = None
         self._callbacks = callbacks
         self.leads = dist.get_rank() == 0
         self._reshard()
@@ -126,8 +127,19 @@ class SiteTensors:
 
     def present(self) -> dict[str, Tensor]:
         """Return the module's tensors by name; modules may replace their buffers in each forward pass."""
+        if self._present is not None:
+            return self._present
         self._reshard()
         return {**self.named_parameters(), **self.named.buffers(self.module)}
+
+    @contextmanager
+    def at_rest(self) -> Iterator[None]:
+        """Look the tensors up once for a block in which none of the user's code runs."""
+        before, self._present = self._present, self.present()
+        try:
+            yield
+        finally:
+            self._present = before
 
     def named_parameters(self) -> dict[str, nn.Parameter]:
         """Return all parameters of the module, also the frozen ones. Not collective."""

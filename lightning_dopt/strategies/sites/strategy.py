@@ -127,6 +127,7 @@ class AtSite(BaseStrategy):
         averaging: Averaging = "auto",
         pace: bool = True,
         weight: float | Literal["samples"] | None = None,
+        stay: bool = False,
         offload: Offload = "auto",
         store_options: Mapping[str, Any] | None = None,
         sharding: Mapping[str, Any] | None = None,
@@ -164,6 +165,7 @@ class AtSite(BaseStrategy):
             folder=launcher.folder(),
             weight=weight,
             offload=offload,
+            stay=stay or launcher.stays(),
         )
         self.store_options = dict(store_options or {})
         self.site_number: int | None = None
@@ -508,11 +510,13 @@ class SiteStrategy(AtSite, ReplicaStrategy):
         shares: Divide the training samples into so many parts, of which each name claims one. ``None``: each site reads all of
             its samples, in an order of its own.
         closer: The site that decides all rounds, for stores that cannot create an object only if it is absent.
-        averaging: ``"all"``: each site reads the changes of all. ``"pieces"``: each averages some pieces for the others, so that
-            its traffic does not grow with the number of sites. ``"auto"`` takes the faster.
+        averaging: ``"all"``: each site reads the changes of all. ``"pieces"``: the best-connected ones average them for the
+            others, whose traffic then does not grow with the number of sites. ``"auto"`` takes the faster.
         pace: Whether a slow site skips steps, so that rounds do not wait for it, and a site that is cut off trains alone.
         weight: How much this site's data count if others have different data; ``None`` reads ``DOPT_WEIGHT``, or takes the number
             of its ranks, as DDP does. ``"samples"`` on all sites says that their data are random parts of one data set.
+        stay: Whether this site trains even if it makes the run slower. Otherwise it is refused in its first minutes, unless it
+            has data of its own.
         offload: Whether the shared model and its state are kept in main memory; ``"auto"`` if the device is short of memory.
         store_options: For ``obstore``, such as ``endpoint``, ``proxy_url`` or ``credential_provider``; or an AWS ``profile``.
             Keys also come from the usual environment variables and files.

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from lightning_dopt_command import atomic, units
-from lightning_dopt_command.store import kept, log, status
+from lightning_dopt_command.store import kept, log, status, verdicts
 from lightning_dopt_command.store.host.objects import OBJECTS
 
 SNAPSHOT_BYTES, WORKING_BYTES = 8, 50
@@ -44,12 +44,14 @@ async def announce(folder: Path, name: str, budget: int, say: Callable[[str], No
     """Say what each run needs of the host with a ``name``, and again when its traffic has doubled. Runs until cancelled."""
     announced = ""
     traffic = 0.0
+    said: set[str] = set()
     while True:
         await asyncio.sleep(LATER_LOOKS if traffic else FIRST_LOOK)
         try:
             client, _ = await status.connect(str(folder / OBJECTS), quiet=True)
             content = await client.read(log.MODEL)
             summary = await status.summary(client, rounds=1)
+            findings = await verdicts.lines(client)
         except (status.NoRunError, OSError):
             continue
         except ValueError as error:
@@ -61,6 +63,10 @@ async def announce(folder: Path, name: str, budget: int, say: Callable[[str], No
         if announced != client.store.url:
             announced = client.store.url
             say(disk_line(model, budget, shutil.disk_usage(folder).free + _bytes_below(folder / OBJECTS, "parts")))
+        for line in findings:
+            if line not in said:
+                said.add(line)
+                say(line)
         if summary is None or summary.head.last or not summary.head.step_seconds:
             continue
         machines, nbytes = daily_traffic(model, summary, name)
@@ -98,7 +104,9 @@ def daily_traffic(model: Mapping[str, Any], summary: status.Summary, host: str) 
     machines = max(len(names), 2)
     download: float = (machines - 1) * summary.message_bytes
     if head.means:
-        download = summary.message_bytes + sum(mean_bytes for _, _, mean_bytes in model["pieces"])
+        download = sum(mean_bytes for _, _, mean_bytes in model["pieces"])
+        if not any(offer.name == host and offer.number in head.averagers for offer in head.offers):
+            download += summary.message_bytes  # the machines that average read all changes once
     download += len(model["fragments"]) * len(head.encode())
     rounds = DAY / (summary.sync_every * head.step_seconds)
     return machines, (machines - (host in names)) * download * rounds

@@ -1,0 +1,53 @@
+"""Whether the sites of a round read one mean instead of all changes, and which of them compute it. No communication."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from statistics import median_low
+
+from lightning_dopt_command.store.log import Offer
+
+from . import closing
+from .layout import Round
+from .member import Member
+
+FASTER = 4.0
+"""A site averages nothing if another uploads this many times as fast."""
+SECOND_HOP = 1 / 16
+"""The bytes that a mean must save to make up for its further requests, in units of :attr:`Member.small_bytes`."""
+
+
+def averagers(member: Member, offers: Iterable[Offer]) -> tuple[int, ...]:
+    """Return the numbers of the sites that should compute the means; none if all share that work.
+
+    Args:
+        member: This site.
+        offers: Offers that have come on time, with their upload speeds.
+    """
+    able = [offer for offer in offers if offer.upload and not offer.problem]
+    if not (able and member.rules.has_small_means):
+        return ()
+    # Nothing that this one reads or writes crosses a link.
+    if member.client.store.pushes and (at_host := [offer for offer in able if offer.name == member.founder]):
+        return (at_host[0].number,)
+    least = max(offer.upload for offer in able) / FASTER
+    if median_low(offer.upload for offer in able) >= least:
+        return ()
+    return tuple(sorted({offer.number for offer in able if offer.upload >= least}))
+
+
+def uses_means(member: Member, due: Round, sites: int, has_averagers: bool) -> bool:
+    """Return whether a round with so many changes has means."""
+    options = member.options
+    # Sites race to create a mean, which the store of a named closer cannot decide.
+    if options.closer is not None:
+        return False
+    mean_bytes = sum(piece.mean_bytes for piece in due.pieces)
+    if options.averaging == "auto" and has_averagers and sites <= closing.MANY:
+        return pays(sites, due.nbytes, mean_bytes, SECOND_HOP * member.small_bytes)
+    return closing.uses_means(options.averaging, sites, len(due.pieces), due.nbytes, mean_bytes)
+
+
+def pays(sites: int, message_bytes: float, mean_bytes: float, second_hop: float) -> bool:
+    """Return whether a mean saves time, if the site that computes it has a far better link than its readers."""
+    return (sites - 1) * message_bytes > mean_bytes + second_hop
