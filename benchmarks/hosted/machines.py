@@ -75,7 +75,7 @@ def hosted(job: Job, machines: int, rate: float, seed: int) -> dict[str, Any]:
             entry.founder = "host"
         await asyncio.gather(*(each.train(entry) for each, entry in zip(trainings, entries, strict=True)))
 
-    with network.scaled_rules():
+    with network.disk.scaled_rules():
         run_virtually(story())
     host = trainings[0]
     assert all(all(map(torch.equal, each.weights.values(), host.weights.values())) for each in trainings)

@@ -1,4 +1,4 @@
-"""``--store`` of ``dopt simulate`` and ``dopt tune``: time and bill of sites that share only a bucket."""
+"""``--store`` of ``dopt simulate`` and ``dopt tune``: time and bill of sites that share only a bucket or a host."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from lightning_dopt import plans
+from lightning_dopt.cli.hosted_forecast import HostedForecast
 from lightning_dopt.engine.forecast import Shapes
 from lightning_dopt.plan import Plan
 from lightning_dopt.sites.forecast import PRICES, Prices, StoreForecast, StoreLink, forecast_sites
@@ -17,12 +18,18 @@ SERVICE_SECONDS = 0.03
 """Assumed time that a store takes for a request."""
 WAITING = 0.1
 """Part of its time that a site may wait in the plan that ``dopt tune`` chooses."""
+HOST = "host"
 ROUNDS = (8, 16, 32, 64, 128, 256, 512, 1024)
 
 
 def add_store(parser: Any) -> None:
     """Add the options of a store."""
-    parser.add_argument("--store", choices=list(PRICES), help="forecast SiteStrategy with -n machines, at these prices")
+    parser.add_argument(
+        "--store", choices=[HOST, *PRICES], help="forecast -n machines at `dopt host`, or at a store with these prices"
+    )
+    parser.add_argument(
+        "--host_mbit", type=float, help="with --store host: the upload of the host; else it has no limit"
+    )
     parser.add_argument("--down_mbit", type=float, help="with --store: download per machine, if it is not --mbit")
     parser.add_argument(
         "--price_gb", type=float, help="with --store: dollars per GB downloaded, instead of the list price"
@@ -31,6 +38,9 @@ def add_store(parser: Any) -> None:
 
 def simulate_store(plan: Plan, shapes: Shapes, given: Any) -> str:
     """Describe the cost of a plan between sites."""
+    _check(given)
+    if given.store == HOST:
+        return HostedForecast(shapes, given, _step_seconds(given)).simulate(plan)
     cost, prices = _forecast(plan, shapes, given), _prices(given)
     day = 86400 / cost.seconds
     rows = {
@@ -49,6 +59,9 @@ def simulate_store(plan: Plan, shapes: Shapes, given: Any) -> str:
 
 def tune_store(shapes: Shapes, given: Any) -> str:
     """Choose the shortest rounds of ``slow_link`` at which sites hardly wait: short rounds learn more per step."""
+    _check(given)
+    if given.store == HOST:
+        return HostedForecast(shapes, given, _step_seconds(given)).tune()
     prices, lines = (
         _prices(given),
         [_head(shapes, given), "", f"{'sync_every':>10}{'time':>14}{'waiting':>10}{'bill':>14}"],
@@ -64,10 +77,15 @@ def tune_store(shapes: Shapes, given: Any) -> str:
     return "\n".join([*lines, "", f"use sync_every={chosen}: {why}", f"  {plan}"])
 
 
-def _forecast(plan: Plan, shapes: Shapes, given: Any) -> StoreForecast:
-    for option in ("mbit", "down_mbit", "ms", "step_seconds", "price_gb"):
+def _check(given: Any) -> None:
+    if given.host_mbit is not None and given.store != HOST:
+        raise BadInputError(f"--host_mbit with --store {given.store}: needs --store host")
+    for option in ("mbit", "down_mbit", "host_mbit", "ms", "step_seconds", "price_gb"):
         if not 0 <= (given[option] or 0) < math.inf:
             raise BadInputError(f"--{option}={given[option]:g}: must be a number of at least 0")
+
+
+def _forecast(plan: Plan, shapes: Shapes, given: Any) -> StoreForecast:
     up, down = (mbit * 125_000 if mbit else math.inf for mbit in (given.mbit, given.down_mbit or given.mbit))
     link = StoreLink(up, down, 2e-3 * (given.ms or 0.0) + SERVICE_SECONDS)
     return forecast_sites(plan, given.n, shapes, given.steps, link, _step_seconds(given))

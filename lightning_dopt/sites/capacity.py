@@ -196,7 +196,9 @@ class _Estimate:
                 f"{effect}; host on a machine with a faster upload, use a bucket, or train fewer weights (LoRA)"
             )
         line = f"it sends {self._mbit(self._lines.up):,.3g} Mbit/s and receives {self._mbit(self._lines.down):,.3g}"
-        return f"{line}; {effect}; use a faster line, or train fewer weights (LoRA)"
+        # A download that is about as fast as the upload does not show whose line has limited it.
+        where = " here or at the host" if self._member.client.store.pushes else ""
+        return f"{line}; {effect}; use a faster line{where}, or train fewer weights (LoRA)"
 
     def _mbit(self, rate: float) -> float:
         return rate * 8e-6

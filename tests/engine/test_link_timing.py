@@ -5,18 +5,13 @@ from __future__ import annotations
 from types import SimpleNamespace
 from unittest import mock
 
-import torch
-
-from lightning_dopt.engine import link_fitter
 from tests.support.fitted_links import FAST, simulation
 
 
-def test_work_that_a_device_has_queued_counts_as_computing(monkeypatch):
+def test_work_that_a_device_has_queued_counts_as_computing():
     fitter = simulation(FAST).engines[0].fitter
     world = SimpleNamespace(clock=None, now=1.0, ledger=SimpleNamespace(stall_s=0.25))
-    stream = SimpleNamespace(synchronize=lambda: setattr(world, "now", 3.0))
-    monkeypatch.setattr(link_fitter, "functions_of", lambda _: SimpleNamespace(current_stream=lambda: stream))
-    fitter.world, fitter._device = world, torch.device("cuda")
+    fitter.world, fitter._clock = world, SimpleNamespace(wait=lambda: setattr(world, "now", 3.0))
     assert fitter._busy_seconds() == 2.75
 
 

@@ -44,6 +44,41 @@ def test_simulate_has_the_bill_of_the_downloads(capsys):
     assert numbers(capsys, f"{words} s3 -n 64")["averaging"] == "by pieces"
 
 
+HOSTED = "--store host --parameters 135M --mbit 10 --down_mbit 100 --step_seconds 0.5 --ms 20"
+
+
+def test_simulate_forecasts_a_hosted_run_whose_download_does_not_follow_its_machines(capsys):
+    def forecast(machines):
+        main(f"simulate slow_link {HOSTED} --host_mbit 1000 --steps 4800 -n {machines}".split())
+        return dict(re.split(r"\s{2,}", line.strip()) for line in capsys.readouterr().out.splitlines()[2:11])
+
+    eight, ten = forecast(8), forecast(10)
+    assert (eight["steps in a round"], eight["averaging"]) == ("48", "one mean")
+    # 100 rounds of 135M weights in four bits, with their scales.
+    assert 6.75 < float(eight["download per machine"].removesuffix(" GB")) < 7.5
+    assert ten["download per machine"] == eight["download per machine"]
+    assert forecast(2)["averaging"] == "all read all"
+
+
+def test_tune_names_the_capacity_of_a_host_at_home_and_a_bucket(capsys):
+    main(f"tune {HOSTED} --host_mbit 10 -n 6".split())
+    assert "these lines are fastest with 2 machines; at a bucket, 6 machines would be" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        ("simulate diloco --store host", "forecasts `slow_link` with its default rounds"),
+        ("simulate slow_link --store s3 --host_mbit 10", "needs --store host"),
+        ("tune --store host --host_mbit -1", "must be a number of at least 0"),
+    ],
+)
+def test_a_hosted_forecast_refuses_in_one_line(words, line, capsys):
+    with pytest.raises(SystemExit) as ended:
+        main([*words.split(), "--parameters", "1M"])
+    assert line in f"{ended.value} {capsys.readouterr().err}"
+
+
 @pytest.mark.slow
 def test_tune_takes_longer_rounds_behind_a_slower_link(capsys):
     def chosen(mbit):

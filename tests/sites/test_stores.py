@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import json
 import math
 import os
 import subprocess
 import sys
 import time
 import uuid
+from functools import partial
 
 import pytest
 import torch
@@ -20,7 +22,7 @@ from lightning_dopt import plans
 from lightning_dopt.cli import main
 from lightning_dopt.sites import joining
 from lightning_dopt.sites.options import SiteOptions
-from lightning_dopt_command.store import stores
+from lightning_dopt_command.store import log, stores
 from lightning_dopt_command.store.client import Client
 from lightning_dopt_command.store.host.invitation import VARIABLE
 from lightning_dopt_command.store.stores import BucketStore, RefusedError, open_store
@@ -29,6 +31,7 @@ from tests.support.clock import real_time
 from tests.support.full import FULL
 from tests.support.real_sites import chaos, in_fork, in_forks
 from tests.support.trainer_tools import Regressor, regression, trainer
+from tests.support.virtual_sites import Run, content, records, start
 
 
 @pytest.fixture(scope="module")
@@ -119,6 +122,32 @@ def test_two_sealed_sites_train_through_s3_and_the_commands_read_the_run(bucket,
     (one,), (other,) = in_forks(site("a"), site("b"))
     torch.testing.assert_close(one, other, rtol=0, atol=0)
     torch.testing.assert_close(load_file(tmp_path / "model.safetensors"), dict(one), rtol=0, atol=0)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_eight_sites_at_s3_read_one_mean_and_end_with_one_model(bucket):
+    url = f"s3://{s3.BUCKET}/{uuid.uuid4().hex}/run"
+
+    def site(name, _):
+        def tensors():
+            return start({f"h.{k}.w": (64, 64) for k in range(4)})
+
+        run = Run(plans.slow_link(16, bits=1), 64, tensors=tensors, piece_elements=512, starts=os.getpid())
+        options = {"min_sites": 8, "quorum": 1.0, "averaging": "pieces"}
+        ended = asyncio.run(run.site(name, open_store(url, bucket), seconds=0.05, **options))
+        return torch.cat(list(ended.weights.tensors.values()))
+
+    async def stored():
+        store = open_store(url, bucket)
+        return {key: await store.get(key) for key in [log.MODEL, *await store.keys("rounds")]}
+
+    first, *others = (weights for (weights,) in in_forks(*((partial(site, k), 1) for k in range(8)), timeout=500))
+    assert all(torch.equal(weights, first) for weights in others)
+    objects = in_fork(stored)
+    rounds = records(objects)[1:]
+    assert sum(record["means"] and len(record["counted"]) == 8 for record in rounds) > len(rounds) / 2
+    assert all(mean_bytes < 0.6 * numel for numel, _, mean_bytes in json.loads(content(objects, log.MODEL))["pieces"])
 
 
 @pytest.mark.slow

@@ -8,13 +8,10 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from contextlib import contextmanager
-from unittest import mock
 
 from lightning_dopt import plans
-from lightning_dopt.sites import closing, history, reunion
 from lightning_dopt_command.store.client import now
-from tests.support.scaled_runs import HOME, RENTED, ScaledDisk, first_weights
+from tests.support.scaled_runs import HOME, HOUR, RENTED, ScaledDisk, first_weights
 from tests.support.virtual_host import HostLink
 from tests.support.virtual_sites import Run
 from tests.support.virtual_store import VirtualStore, run_virtually
@@ -29,6 +26,8 @@ class Line:
     def __init__(self, mbits):
         self.rates = dict(zip(("up", "down"), (mbit * 125_000 for mbit in mbits), strict=True))
         self.moved = Counter()
+        self.by_round = Counter()
+        """The bytes received, by the step of their changes and means."""
         self._free = Counter()
 
     def reserve(self, way, nbytes):
@@ -36,6 +35,11 @@ class Line:
         self.moved[way] += nbytes
         self._free[way] = max(self._free[way], now()) + nbytes / self.rates[way]
         return self._free[way]
+
+
+def _round_of(key):
+    folder, step, *_ = key.split("/")
+    return int(step) if folder in ("data", "means") else None
 
 
 class _Scaled:
@@ -48,6 +52,7 @@ class _Scaled:
     async def _carry(self, way, key, data):
         nbytes = self.bucket.size_of(key, data)
         if nbytes and self.line is not None:
+            self.line.by_round[_round_of(key)] += nbytes * (way == "down")
             ends = self.line.reserve(way, nbytes), self.store_line.reserve("down" if way == "up" else "up", nbytes)
             await asyncio.sleep(max(ends) - now())
 
@@ -93,21 +98,6 @@ class Network:
         self.disk.links.remove(link)
         return link
 
-    @contextmanager
-    def scaled_rules(self):
-        """Let the rules on absolute sizes see those of the large model."""
-        scale, uses_means = self.disk.scale, closing.uses_means
-
-        def scaled(averaging, sites, pieces, message_bytes, mean_bytes):
-            return uses_means(averaging, sites, pieces, scale * message_bytes, scale * mean_bytes)
-
-        with (
-            mock.patch.object(reunion, "IN_MEMORY", reunion.IN_MEMORY / scale),
-            mock.patch.object(history, "REPLAY_BYTES", int(history.REPLAY_BYTES / scale)),
-            mock.patch.object(closing, "uses_means", scaled),
-        ):
-            yield
-
 
 class Crowd:
     """Machines that start together on 135M weights, with steps of half a second. At a host, the first one trains there.
@@ -117,12 +107,13 @@ class Crowd:
         store: Those of the host, or :data:`BUCKET`.
         pieces: Of each quarter of the model.
         trains: Whether the host trains.
+        plan: ``None`` for that of ``dopt host``.
         **options: Of all machines.
     """
 
     SECONDS, WEIGHTS = 0.5, 135e6
 
-    def __init__(self, lines, store=RENTED, pieces=4, trains=True, **options):
+    def __init__(self, lines, store=RENTED, pieces=4, trains=True, plan=None, **options):
         tensors = first_weights()
         length = tensors["h.0.w"].numel()
         if length // pieces < 512:  # the block of the signs
@@ -133,7 +124,7 @@ class Crowd:
         self._lines = dict(zip(self.names[::-1], lines[::-1], strict=False))
         copies = lambda: {name: values.clone() for name, values in tensors.items()}  # noqa: E731
         self.run = Run(
-            plans.slow_link(), 10**7, options, copies, piece_elements=length // pieces, bucket=self.network.disk
+            plan or plans.slow_link(), 10**7, options, copies, piece_elements=length // pieces, bucket=self.network.disk
         )
         self.data = {}
         """The name of each machine's data, if it has its own."""
@@ -141,20 +132,26 @@ class Crowd:
         self.ended = {}
         """The time and the error of each machine that has ended."""
         self.taken = Counter()
-        self.downloads = []
-        """For each record, the bytes that each machine had received."""
 
     async def start(self):
-        entries = {}
-        for name in self.names:
-            entries[name] = await self.run.enter(
-                name, self.network.link(name, self._lines.get(name, HOME)), timeout=1e9
-            )
-            entries[name].founder = "host" if "host" in self.names else None
+        entries = {name: await self._enter(name) for name in self.names}
         for name, entry in entries.items():
-            self.tasks[name] = asyncio.ensure_future(
-                self.run.site(name, None, self.SECONDS, 1, entry, self._step_of(name))
-            )
+            self._train(name, entry)
+
+    async def join(self, name, link=None):
+        """Start a machine that was taken out of :attr:`names`."""
+        self._train(name, await self._enter(name, link))
+        await asyncio.sleep(0)
+
+    async def _enter(self, name, link=None):
+        link = link or self.network.link(name, self._lines.get(name, HOME))
+        entry = await self.run.enter(name, link, timeout=1e9)
+        entry.founder = "host" if "host" in self.names else None
+        return entry
+
+    def _train(self, name, entry):
+        training = self.run.site(name, None, self.SECONDS, 1, entry, self._step_of(name))
+        self.tasks[name] = asyncio.ensure_future(training)
 
     def _step_of(self, name):
         def step(number, tensors, _):
@@ -165,16 +162,14 @@ class Crowd:
 
         return step
 
-    async def wait(self, records=math.inf, seconds=math.inf):
-        """Let time pass until the run has so many records, or for so long."""
-        until = now() + seconds
-        while len(self.downloads) <= records and now() < until:
+    async def wait(self, records=math.inf, seconds=HOUR, until=lambda: False):
+        """Let time pass until the run has so many records, for so long, or until a condition holds."""
+        end = now() + seconds
+        while self.closed <= records and now() < end and not until():
             await asyncio.sleep(self.SECONDS / 2)
             for name, task in self.tasks.items():
                 if task.done() and not task.cancelled():
                     self.ended.setdefault(name, (now(), task.exception()))
-            received = {name: line.moved["down"] for name, line in self.network.lines.items() if line is not None}
-            self.downloads += [received] * (len(self.network.disk.keys("rounds")) - len(self.downloads))
 
     def play(self, story=None, **until):
         """Start all machines, and run a coroutine function, or else :meth:`wait`."""
@@ -183,9 +178,14 @@ class Crowd:
             await self.start()
             await (self.wait(**until) if story is None else story())
 
-        with self.network.scaled_rules():
+        with self.network.disk.scaled_rules():
             run_virtually(whole())
         return self
+
+    @property
+    def closed(self):
+        """The number of records."""
+        return len(self.network.disk.keys("rounds"))
 
     @property
     def round_steps(self):
@@ -194,8 +194,9 @@ class Crowd:
 
     @property
     def download(self):
-        """The most bytes that a machine has received for the last four records, which are one round."""
-        return max(self.downloads[-1][name] - self.downloads[-5][name] for name in self.downloads[-1])
+        """The most bytes that a machine has received for the four records before the last, which are one round."""
+        steps = [record["step"] for record in self.run.records[-5:-1]]
+        return max(sum(line.by_round[step] for step in steps) for line in self.network.lines.values() if line)
 
     @property
     def has_one_model(self):

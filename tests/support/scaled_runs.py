@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter, defaultdict
+from contextlib import contextmanager
 from unittest import mock
 
 import torch
@@ -51,6 +52,8 @@ class ScaledDisk(HostBucket):
     def size_of(self, key, data):
         if not (data and key.startswith(_WITH_TENSORS)) or "alive" in key:
             return 0.0
+        if b'\n{"sha256"' not in data[-100:]:  # sealed, so the header counts too
+            return len(data) * self.scale
         values = data[8 + int.from_bytes(data[:8], "little") : data.rindex(b'\n{"sha256"')]
         return len(values) * self.scale
 
@@ -66,6 +69,21 @@ class ScaledDisk(HostBucket):
     def delete(self, key):
         self.used -= self.sizes.pop(key, 0.0)
         super().delete(key)
+
+    @contextmanager
+    def scaled_rules(self):
+        """Let the rules on absolute sizes see those of the large model."""
+        scale, uses_means = self.scale, closing.uses_means
+
+        def scaled(averaging, sites, pieces, message_bytes, mean_bytes):
+            return uses_means(averaging, sites, pieces, scale * message_bytes, scale * mean_bytes)
+
+        with (
+            mock.patch.object(reunion, "IN_MEMORY", reunion.IN_MEMORY / scale),
+            mock.patch.object(history, "REPLAY_BYTES", int(history.REPLAY_BYTES / scale)),
+            mock.patch.object(closing, "uses_means", scaled),
+        ):
+            yield
 
     def state(self, key, value):
         """Write one of the plain files of ``dopt host``."""
@@ -200,17 +218,7 @@ class ScaledRun:
 
     def play(self, story):
         """Run a coroutine, with all rules on sizes scaled."""
-        scale = self.disk.scale
-        uses_means = closing.uses_means
-
-        def scaled(averaging, sites, pieces, message_bytes, mean_bytes):
-            return uses_means(averaging, sites, pieces, scale * message_bytes, scale * mean_bytes)
-
-        with (
-            mock.patch.object(reunion, "IN_MEMORY", reunion.IN_MEMORY / scale),
-            mock.patch.object(history, "REPLAY_BYTES", int(history.REPLAY_BYTES / scale)),
-            mock.patch.object(closing, "uses_means", scaled),
-        ):
+        with self.disk.scaled_rules():
             return run_virtually(story)
 
     def counted(self):
