@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from lightning_dopt_command import atomic
+from lightning_dopt_command import atomic, readings
 from lightning_dopt_command.store import packs, series
 from lightning_dopt_command.store.host import wire
 from lightning_dopt_command.store.host.index import Change, Index, is_pushed
 from lightning_dopt_command.store.host.journal import ChangeJournal
-from lightning_dopt_command.store.log import RUN
+from lightning_dopt_command.store.log import ALIVE, RUN
 
 OBJECTS, UPLOADS = "objects", "uploads"
 """Folders within the host's."""
@@ -27,6 +27,8 @@ REWOUND = "objects.rewound"
 """The folder that is about to take the place of the objects."""
 _HISTORY = ".history"
 """The file with the word of :data:`.wire.HISTORY`, once the run has been taken back."""
+_PASSING = frozenset({ALIVE, readings.FOLDER})
+"""Folders of objects that nobody misses after a power cut."""
 
 
 def begin_history(root: Path) -> None:
@@ -76,6 +78,8 @@ class Objects:
         self._released = asyncio.Event()
         self._folders = threading.Lock()
         """Keeps one thread from removing the empty folder that another has just made."""
+        self._on_disk: set[Path] = set()
+        """The folders whose own names a power cut cannot take."""
 
     def aside(self) -> Path:
         """Return a new path for an object that is not complete yet."""
@@ -174,10 +178,17 @@ class Objects:
         with self._folders:
             path.parent.mkdir(parents=True, exist_ok=True)
             os.replace(file, path)
-        for folder in Path(key).parents:
-            with contextlib.suppress(OSError):  # some file systems cannot flush a folder
-                atomic.to_disk(self.root / folder)
+        if _PASSING.isdisjoint(Path(key).parts):
+            self._flush(Path(key).parent)
         return True
+
+    def _flush(self, folder: Path) -> None:
+        """Write the names in a folder to the disk, and the folder's own name unless that is there already."""
+        with contextlib.suppress(OSError):  # some file systems cannot flush a folder
+            atomic.to_disk(self.root / folder)
+        if folder.parts and folder not in self._on_disk:
+            self._flush(folder.parent)
+            self._on_disk.add(folder)
 
     def _open(self, key: str, version: int) -> Opened | None:
         try:
@@ -213,3 +224,4 @@ class Objects:
         for folder in sorted(folders, reverse=True):  # inner ones first
             with self._folders, contextlib.suppress(OSError):  # not empty
                 (self.root / folder).rmdir()
+                self._on_disk.discard(folder)

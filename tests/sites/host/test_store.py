@@ -350,3 +350,25 @@ assert not {{"torch", "lightning", "numpy"}} & set(sys.modules)
 """
     done = subprocess.run([sys.executable, "-X", "dev", "-c", program], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+
+
+def test_an_object_flushes_its_own_name_and_those_of_new_folders_only(tmp_path, monkeypatch):
+    held, flushed = objects.Objects(tmp_path), []
+    monkeypatch.setattr(objects.atomic, "to_disk", flushed.append)
+
+    async def folders(key):
+        flushed.clear()
+        await held.write(key, b"content", replace=True)
+        file, *names = flushed
+        assert file.parent.name == objects.UPLOADS
+        return [name.relative_to(held.root).as_posix() for name in names]
+
+    async def story():
+        assert await folders("data/4/a/0") == ["data/4/a", "data/4", "data", "."]
+        assert await folders("data/4/a/1") == ["data/4/a"]
+        assert await folders("data/8/a/0") == ["data/8/a", "data/8", "data"]
+        await held.delete(["data/8/a/0"])
+        assert await folders("data/8/a/0") == ["data/8/a", "data/8", "data"]
+        assert await folders("alive/a.1") == []
+
+    asyncio.run(story())
