@@ -28,7 +28,7 @@ packages = $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('pl
 DEVICE ?= cuda
 
 .PHONY: install constraints run test test-hosted test-slice test-all pretrained check lint bench gpu docs wheel-env wheel wheel-jobs \
-	oldest oldest-env oldest-slice oldest-qlora newest headline tables projects projects-env peers peers-env chaos clean
+	oldest oldest-env oldest-slice oldest-qlora newest headline tables projects projects-env peers peers-env chaos windows windows-join clean
 
 # A target that depends on $(NEEDS)NAME gets the packages of needs_NAME. The file says that they are installed.
 NEEDS := $(VENV)/.has-
@@ -139,6 +139,16 @@ wheel: wheel-env  ## build the wheel, install it in an environment of its own, a
 wheel-jobs: wheel-env  ## the same with the other jobs for users' data
 	$(FROM_WHEEL) $(JOBS)
 
+# These install Windows' Python and torch into .venv-wine. They need micromamba, and Debian's wine, wine64 and binutils.
+UNDER_WINE = OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -q tests/windows/under_wine.py
+
+windows: $(NEEDS)test  ## under Wine, from the wheel: hosted runs with Linux, the tutorial, and the cases of `make test`
+	$(UNDER_WINE)
+	$(BIN)/python -m tests.windows -q -ra $(PARALLEL) -m "(not slow or smoke) and not pretrained"
+
+windows-join: $(NEEDS)test  ## one of these runs
+	$(UNDER_WINE) -k joins_linux
+
 OLDEST := .venv-oldest
 
 oldest-env: $(OLDEST)/.installed
@@ -202,4 +212,4 @@ chaos: $(NEEDS)test  ## kill, signal, pause and starve runs of all strategies at
 	OMP_NUM_THREADS=1 $(BIN)/python -m tests.chaos
 
 clean:
-	rm -rf $(VENV) .venv-wheel .venv-oldest .venv-newest .venv-projects .venv-peers build dist site runs
+	rm -rf $(VENV) .venv-wheel .venv-oldest .venv-newest .venv-projects .venv-peers .venv-wine build dist site runs

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import errno
-import os
-import sys
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-_CANNOT_SYNC = (errno.EINVAL, errno.ENOTSUP, errno.EBADF)
-"""The errors by which network mounts say that they have no ``fsync``."""
+from lightning_dopt_command.system import files, held
 
 
 @contextmanager
@@ -23,12 +19,12 @@ def replacing(
     Args:
         path: The file to replace. Its folder must exist.
         temporary: The name to yield; by default a hidden one that no other writer has.
-        rename: Gives the file its name instead of ``os.replace``.
+        rename: Gives the file its name instead of a plain rename.
     """
     temporary = temporary or path.with_name(f".{uuid.uuid4().hex}")
     try:
         yield temporary
-        (rename or os.replace)(temporary, path)
+        (rename or held.replace)(temporary, path)
     finally:
         with suppress(OSError):  # usually it is gone, and no error here may hide that of the block
             temporary.unlink()
@@ -48,20 +44,4 @@ def write(path: Path, content: bytes, *, private: bool = False, durable: bool = 
         temporary.touch(0o600 if private else 0o666, exist_ok=False)
         temporary.write_bytes(content)
         if durable:
-            to_disk(temporary)
-
-
-def to_disk(path: str | os.PathLike[str]) -> None:
-    """Write a file, or the names in a folder, from the system's cache to the disk."""
-    # Windows opens no folders, and syncs only what is open for writing.
-    windows = sys.platform == "win32"
-    if windows and os.path.isdir(path):
-        return
-    descriptor = os.open(path, os.O_RDWR if windows else os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno not in _CANNOT_SYNC:
-            raise
-    finally:
-        os.close(descriptor)
+            files.to_disk(temporary)

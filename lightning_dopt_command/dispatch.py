@@ -11,8 +11,10 @@ from difflib import get_close_matches
 from importlib import import_module
 from importlib.util import find_spec
 
+from lightning_dopt_command import system
 from lightning_dopt_command.errors import BadInputError, RefusalError
 from lightning_dopt_command.names import COMMANDS, LIGHTNING
+from lightning_dopt_command.system import terminal
 from lightning_dopt_command.version import __version__
 
 HELP = """usage: dopt COMMAND ...
@@ -115,10 +117,13 @@ def lightning_callbacks() -> list[object]:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the console script; bad input prints one line to stderr and exits with status 2."""
     words = sys.argv[1:] if arguments is None else list(arguments)
+    terminal.use_utf8()
     try:
         if words and words[0] in _TAKE_INVITATIONS:
             words = arguments = _with_whole_invitation(words)
         text = answer(words)
+        if words[0] == "slow" and not system.IS_LINUX:
+            raise BadInputError(f"needs Linux, not {system.NAME}; `dopt simulate` forecasts a slow link on any system")
         if words[0] == "slow":
             from lightning_dopt_command import slow
 

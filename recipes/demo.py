@@ -22,6 +22,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from lightning_dopt_command import system
+
 from ._common.demo_link import NOT_EMULATED, Link
 from ._common.demo_machines import Job, Training, TrainingError
 
@@ -168,6 +170,8 @@ def main(extra: list[str]) -> None:
     given, extra = parser.parse_known_args(extra)
     if given.steps < 1:
         parser.error(f"--steps {given.steps}: must be at least 1")
+    if not system.IS_LINUX:
+        parser.error(f"this demonstration gives each machine one core, which needs Linux, not {system.NAME}")
     print(f"Training a small GPT several times, for about five minutes. The machines' output is in {OUT}.", flush=True)
     if len(os.sched_getaffinity(0)) < 2:
         print("This computer has one core, which the machines share, so the times cannot be compared.")
@@ -177,7 +181,7 @@ def main(extra: list[str]) -> None:
         print(label.ljust(32) + "".join(cell.rjust(20) for cell in cells))
     for paragraph in (found.sentence(), found.conditions()):
         print(f"\n{textwrap.fill(paragraph, 100)}")
-    (OUT / "results.json").write_text(json.dumps(asdict(found), indent=1) + "\n")
+    (OUT / "results.json").write_text(json.dumps(asdict(found), indent=1) + "\n", encoding="utf-8")
     print(f"\nNumbers: {OUT / 'results.json'}")
     _write_report(found)
 

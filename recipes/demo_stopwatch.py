@@ -47,4 +47,4 @@ class Stopwatch(Callback):
             "loss": float(trainer.callback_metrics["val/loss"]),
             "gradient_bytes": sum(weight.nbytes for weight in pl_module.parameters() if weight.requires_grad),
         }
-        self.path.write_text(json.dumps(measured))
+        self.path.write_text(json.dumps(measured), encoding="utf-8")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import importlib
 import os
+import sys
 import zlib
 from collections.abc import Iterator
 
@@ -14,6 +15,10 @@ gc.disable()  # importing torch and collecting tests create millions of objects 
 import pytest
 
 pytest.register_assert_rewrite("tests.support")  # so that a failed assertion there shows its values
+
+if sys.platform == "win32":
+    pytest_plugins = ["tests.windows.skips"]
+    importlib.import_module("tests.windows.skips").skip_forks()
 
 from tests.support import isolation, startup, versions
 from tests.support.full import SLICES

@@ -64,7 +64,7 @@ def test_only_the_dispatcher_imports_the_main_package():
 def test_one_helper_writes_a_file_and_renames_it():
     """That is ``atomic``. These files rename on their own, since they move folders or files that were written earlier."""
     root = PACKAGE.parent
-    rename = re.compile(r"os\.replace\(|\.rename\(|\)\.replace\(\w+\)")
+    rename = re.compile(r"(os|held)\.replace\(|\.rename\(|\)\.replace\(\w+\)")
     sources = [file for name in ("lightning_dopt", PACKAGE.name, "recipes") for file in (root / name).rglob("*.py")]
     assert {file.relative_to(root).as_posix() for file in sources if rename.search(file.read_text())} == {
         "lightning_dopt/checkpoints/shard_folders.py",
@@ -73,5 +73,6 @@ def test_one_helper_writes_a_file_and_renames_it():
         "lightning_dopt_command/hosted/folder.py",
         "lightning_dopt_command/store/host/objects.py",
         "lightning_dopt_command/store/host/rewind.py",
+        "lightning_dopt_command/system/held.py",
         "recipes/llm/finetune/cache.py",
     }

@@ -23,7 +23,7 @@ _earlier _utils
 LAYERS = """
 errors _utils/checks _utils/docstrings _utils/names _utils/patch _utils/part _utils/identity
 checkpoints/format _earlier _utils/random
-_utils/tensors _utils/probe _utils/later _utils/memory _utils/ownership _utils files tools
+_utils/tensors _utils/probe _utils/later _utils/memory _utils files tools
 comm topology sync flat compress optim outer sync/apply combine sync/transport
 sync/ladder corrections sync/checks plan sync/elastic_checks plans
 engine engine/simulate engine/forecast sites privacy/audit lowrank pretrained

@@ -78,9 +78,10 @@ def advance() -> None:
     copies, queued = _copies[:], _queued[:]
     _copies.clear()
     _queued.clear()
-    for device in dict.fromkeys(value.device for value, _ in queued):
-        here = [(value, act) for value, act in queued if value.device == device]
-        host, wait = to_host(torch.cat([value.double() for value, _ in here]))
+    # Not every device has float64, which could hold all numbers in one copy.
+    for kind in dict.fromkeys((value.device, value.dtype) for value, _ in queued):
+        here = [(value, act) for value, act in queued if (value.device, value.dtype) == kind]
+        host, wait = to_host(torch.cat([value for value, _ in here]))
         _copies.append(_Copy(host, wait, [(value.numel(), act) for value, act in here]))
     for copy in copies:
         copy.act()
@@ -112,7 +113,8 @@ def to_host(numbers: Tensor) -> tuple[Tensor, Callable[[], None]]:
 
 
 def _start_copy(numbers: Tensor) -> tuple[Tensor, Any]:
-    host = torch.empty(numbers.shape, dtype=numbers.dtype, pin_memory=True).copy_(numbers, non_blocking=True)
+    can_pin = numbers.device.type != "mps"  # where pinned tensors have landed on the device
+    host = torch.empty(numbers.shape, dtype=numbers.dtype, pin_memory=can_pin).copy_(numbers, non_blocking=can_pin)
     event = getattr(torch, numbers.device.type).Event()
     event.record()
     return host, event

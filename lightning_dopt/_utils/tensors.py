@@ -57,5 +57,11 @@ def local(value: Any) -> Any:
 
 def synchronize(device: torch.device) -> None:
     """Wait until a device has done its work, on all its streams."""
-    if device.type not in ("cpu", "meta"):
-        getattr(torch, device.type).synchronize(device)
+    if device.type in ("cpu", "meta"):
+        return
+    functions = getattr(torch, device.type)
+    # MPS has one device, and takes no name for it.
+    if functions.device_count() == 1:
+        functions.synchronize()
+    else:
+        functions.synchronize(device)

@@ -16,9 +16,10 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt._utils.later import Readout
 from lightning_dopt.callbacks.run_state import Traffic, last_step, ledger_of, seconds_allowed
-from lightning_dopt.callbacks.status_line import StatusLine, is_terminal
+from lightning_dopt.callbacks.status_line import StatusLine
 from lightning_dopt.lightning import LightningModule, ProgressBar, Trainer
 from lightning_dopt.strategies.base.losses import is_scalar, loss_name
+from lightning_dopt_command.system.terminal import has_escapes
 from lightning_dopt_command.units import as_clock, number
 
 REDRAW_SECONDS = 0.2
@@ -137,7 +138,7 @@ class Progress(ProgressBar):
             return
         self._reset()
         self._prefix = f"rank {trainer.global_rank}: " if trainer.global_rank else ""
-        self._line = StatusLine() if is_terminal(sys.stdout) else None
+        self._line = StatusLine() if has_escapes(sys.stdout) else None
         self._ended = threading.Event()
         self._ticker = threading.Thread(target=self._tick, name="progress", daemon=True)
         self._ticker.start()

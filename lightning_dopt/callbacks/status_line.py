@@ -11,11 +11,6 @@ from typing import Any, TextIO
 _ERASE = "\r\x1b[K"
 
 
-def is_terminal(stream: TextIO) -> bool:
-    """Check whether a stream is a terminal that can erase a line."""
-    return stream.isatty() and os.environ.get("TERM") != "dumb"
-
-
 class StatusLine:
     """A line on standard output. Until :meth:`close`, it is erased before this process prints, warns or logs."""
 

@@ -22,7 +22,8 @@ from lightning_dopt.checkpoints.disks import Disks
 from lightning_dopt.checkpoints.errors import refusing_os_errors
 from lightning_dopt.comm import relayed
 from lightning_dopt.errors import RefusalError, as_refusal
-from lightning_dopt_command import atomic
+from lightning_dopt_command.system import held
+from lightning_dopt_command.system.files import to_disk
 
 State = dict[str, Any]
 
@@ -59,7 +60,7 @@ def save(disks: Disks, path: str, leader: bool, checkpoint: State, key: str, wri
                 torch.save(checkpoint, os.path.join(part, META))
             for name in own:
                 if is_local:
-                    atomic.to_disk(os.path.join(part, name))
+                    to_disk(os.path.join(part, name))
                 else:
                     addresses.upload(os.path.join(part, name), f"{path}.part/{name}")
 
@@ -143,7 +144,7 @@ def _move_shards(part: str, path: str, names: list[str]) -> None:
         if os.path.exists(os.path.join(part, name)):
             os.makedirs(target, exist_ok=True)
             with suppress(FileNotFoundError):  # another node on the same disk was faster
-                os.replace(os.path.join(part, name), os.path.join(target, name))
+                held.replace(os.path.join(part, name), os.path.join(target, name))
     whole_files.discard_if_empty(part)
 
 
@@ -152,7 +153,7 @@ def remove_own(path: str, rank: int) -> None:
     if whole_files.is_local(path):
         for name in _own_files(path, rank):
             with suppress(FileNotFoundError):
-                os.remove(os.path.join(whole_files.real(path), name))
+                held.remove(os.path.join(whole_files.real(path), name))
         whole_files.discard_if_empty(path)
 
 

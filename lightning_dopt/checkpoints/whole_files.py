@@ -22,6 +22,8 @@ from lightning_dopt.checkpoints.errors import refusing_os_errors
 from lightning_dopt.errors import RefusalError, as_refusal
 from lightning_dopt.lightning import AsyncCheckpointIO, CheckpointIO, TorchCheckpointIO
 from lightning_dopt_command import atomic
+from lightning_dopt_command.system import held
+from lightning_dopt_command.system.files import to_disk
 
 _SHARDED = re.compile(r".*\.distcp|\.metadata|meta\.pt")
 """The names that torch and Lightning give to the files of a checkpoint that is a folder."""
@@ -184,12 +186,25 @@ def _staged(path: str | os.PathLike[str], write: Callable[[str], None]) -> Itera
     folder = os.path.dirname(target)
     part = f"{target}.part"
     os.makedirs(folder, exist_ok=True)
-    with atomic.replacing(Path(target), Path(part)):
+    with atomic.replacing(Path(target), Path(part), _replace_or_keep):
         write(part)
         # This comes before the rename, or a power cut could leave the name without contents.
-        atomic.to_disk(part)
+        to_disk(part)
         yield
-    atomic.to_disk(folder)  # makes the new name durable
+    to_disk(folder)  # makes the new name durable
+
+
+def _replace_or_keep(part: Path, target: Path) -> None:
+    """Give a complete file its name. If another program holds the old one for too long, keep the new one beside it."""
+    try:
+        held.replace(part, target)
+    except OSError as error:
+        if not held.is_in_use(error):
+            raise
+        beside = target.with_name(f"{target.name}.new")
+        shutil.copyfile(part, beside)
+        to_disk(beside)
+        raise as_refusal(OSError(f"another program holds {target} open, so the new file is {beside}")) from error
 
 
 @refusing_os_errors()
@@ -209,16 +224,16 @@ def exchange(part: str, path: str | os.PathLike[str]) -> None:
                 raise IsADirectoryError(f"{path} has other files, such as {name!r}: the checkpoint is at {part}")
     for folder, _, files in os.walk(part):
         for name in files:
-            atomic.to_disk(os.path.join(folder, name))
-        atomic.to_disk(folder)
+            to_disk(os.path.join(folder, name))
+        to_disk(folder)
     are_files = not os.path.isdir(part) and not os.path.isdir(target)
     if are_files or not os.path.exists(target):
-        os.replace(part, target)
+        held.replace(part, target)
     elif not _swap(part, target):
         remove(before)
-        os.replace(target, before)
-        os.replace(part, target)
-    atomic.to_disk(os.path.dirname(target))
+        held.replace(target, before)
+        held.replace(part, target)
+    to_disk(os.path.dirname(target))
     remove(before)
     remove(part)
 
@@ -245,9 +260,9 @@ def latest(path: Any) -> Any:
 def remove(path: str) -> None:
     """Remove a file or a folder, if it exists."""
     if os.path.isdir(path):
-        shutil.rmtree(path)
+        held.remove_folder(path)
     elif os.path.exists(path):
-        os.remove(path)
+        held.remove(path)
 
 
 @refusing_os_errors()

@@ -94,7 +94,7 @@ def audit_method(arguments: Sequence[str]) -> str:
     options = dict(vars(parser.make(given).plan)) if "plan" in given else {}
     cells = list(_cells(function, options, asked))
     if given.json is not None:
-        Path(given.json).write_text(json.dumps([_numbers(cell) for cell in cells], indent=1) + "\n")
+        Path(given.json).write_text(json.dumps([_numbers(cell) for cell in cells], indent=1) + "\n", encoding="utf-8")
     lines = [line for task in asked.tasks for line in _table([cell for cell in cells if cell.task == task])]
     if given.plot is not None:
         lines.append(f"drawn in {_draw(cells, given.plot)}")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +21,7 @@ from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.link import LinkRounds, link_of
 from lightning_dopt_command import atomic, overview
 from lightning_dopt_command.store import places
+from lightning_dopt_command.system import terminal
 from lightning_dopt_command.units import as_clock
 
 _SECRET = re.compile(r"secret|password|(access|account|api|sas)_key|[._]token\b|://[^/\s]*@", re.IGNORECASE)
@@ -180,7 +180,7 @@ class Outcome(Callback):
         if trainer.global_rank and _url(trainer) is None:  # only the machine of rank 0 has the main file
             return ""
         source = _url(trainer) or (saved and _short(saved.path))
-        return shlex.join(["dopt", "export", source, "my_model"]) if source and not trainer.fast_dev_run else ""
+        return terminal.join(["dopt", "export", source, "my_model"]) if source and not trainer.fast_dev_run else ""
 
     def _resume(self, trainer: Any, *more: str) -> str:
         saved, options = self._newest(trainer), list(more)
@@ -191,10 +191,10 @@ class Outcome(Callback):
             return ""
         has_launcher = "TORCHELASTIC_RUN_ID" in os.environ or launcher.is_launched()
         if self._command is None or has_launcher or _SECRET.search(" ".join(self._command)):
-            return f"the same command, with {shlex.join(options)}" if options else "the same command"
+            return f"the same command, with {terminal.join(options)}" if options else "the same command"
         words = _without_ckpt_path(self._command) if "--ckpt_path" in options else self._command
         where = "   # on every machine, started as before" if trainer.num_nodes > 1 else ""
-        return shlex.join([*words, *options]) + where
+        return terminal.join([*words, *options]) + where
 
 
 def _lost_patience(trainer: Any) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from lightning_dopt._utils.ownership import is_private
+from lightning_dopt_command.system.files import is_private
 
 _CLASS_PATH = re.compile(r"(?<![\w.])(\w+)(?:\.\w+)*\.[A-Z]\w*")
 
@@ -39,5 +39,5 @@ def _named_modules(words: Sequence[str]) -> set[str]:
         path = word.removeprefix("--config=").removeprefix("-c=")
         if path.endswith((".yaml", ".yml")) and os.path.isfile(path):  # a pipe can be read only once
             with suppress(OSError):  # the parser reports it
-                texts.append(Path(path).read_text(errors="replace"))
+                texts.append(Path(path).read_text(errors="replace", encoding="utf-8"))
     return {name for text in texts for name in _CLASS_PATH.findall(text)}

@@ -125,7 +125,7 @@ def _measured(arguments: Sequence[str]) -> str:
         return ""
     if strategy.choice is None:
         raise BadInputError("there is one rank, or nothing to train: set --trainer.devices or --trainer.num_nodes")
-    Path(FILE).write_text(f"trainer:\n  {strategy.choice.best.yaml}\n")
+    Path(FILE).write_text(f"trainer:\n  {strategy.choice.best.yaml}\n", encoding="utf-8")
     return f"wrote {FILE}: add `-c {FILE}` to `dopt fit -c ...`"
 
 

@@ -12,6 +12,8 @@ from weakref import WeakSet
 import torch
 import torch.distributed as dist
 
+from lightning_dopt.comm import single
+
 _MARGIN = 30.0
 """Seconds before the timeout at which a rank gives up on a device: at the timeout NCCL ends the process."""
 _UNUSED_TAG = 2**30
@@ -62,6 +64,8 @@ def unsplit(backend: str | None = None) -> Iterator[None]:
 
 def new_group(ranks: list[int] | None, timeout: timedelta, backend: str | None) -> Any:
     """Create a process group, as ``torch.distributed.new_group`` does. Collective over all processes."""
+    if single.is_active():
+        backend = None
     with unsplit(backend):
         group = dist.new_group(ranks, timeout=timeout, backend=backend)
     if isinstance(group, dist.ProcessGroup):  # a rank outside the group gets a placeholder

@@ -14,7 +14,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_dopt._utils.profiling import phase
-from lightning_dopt.comm import groups, relayed
+from lightning_dopt.comm import groups, relayed, single
 from lightning_dopt.comm.contributors import Contributors, PartialGather, PartialReduce, Unclaimed
 from lightning_dopt.comm.host import host_buffer, on_host, to_host
 from lightning_dopt.comm.leave_out import bytes_sent, make_leave_out
@@ -113,7 +113,7 @@ class ProcessGroupWorld(PointToPoint):
         timing = make_leave_out(name, leave_out, patience, size, on_lost_peer)
         # With leave_out, patience is the time of a round and pauses no link.
         links = make_links(rank, size, on_lost_peer, None if leave_out else patience, rest, name)
-        if (links is not None or timing is not None) and used != "gloo":
+        if (links is not None or timing is not None) and used not in ("gloo", single.BACKEND):
             raise RefusalError(
                 f"ProcessGroupWorld(backend={used!r}): on_lost_peer='continue', patience and leave_out need backend 'gloo'"
             )

@@ -22,7 +22,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt._utils.ownership import is_private
+from lightning_dopt_command.system.files import is_private
 
 SOURCE = Path(__file__).with_name("_loops.c")
 LEAST = 1 << 14

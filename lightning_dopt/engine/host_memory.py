@@ -9,6 +9,7 @@ from pathlib import Path
 import psutil
 import torch
 
+from lightning_dopt_command.system import limits
 from lightning_dopt_command.units import as_bytes
 
 _LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
@@ -21,15 +22,15 @@ def _available_and_total() -> tuple[int, int] | None:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", RuntimeWarning)  # sandboxes lack statistics that are not needed here
             memory = psutil.virtual_memory()
-            swap = psutil.swap_memory()
+        free_swap, swap = limits.swap()
     except OSError:
         return None
-    available = memory.available + swap.free
-    total = memory.total + swap.total
+    available = memory.available + free_swap
+    total = memory.total + swap
     for limit in _LIMITS:
         # The file may be missing, or say "max".
         with suppress(OSError, ValueError):
-            total = min(total, int(limit.read_text()) + swap.total)
+            total = min(total, int(limit.read_bytes()) + swap)
     return min(available, total), total
 
 

@@ -10,7 +10,7 @@ from torch import Tensor
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress._wire import in_tiles
 from lightning_dopt.engine.equal import KnownMeans
-from lightning_dopt.engine.side_stream import functions_of
+from lightning_dopt.engine.side_stream import functions_of, has_streams
 from lightning_dopt.flat.slots import FlatBuffers, Lane, buckets, real
 
 PART_BYTES = 2**24
@@ -75,7 +75,7 @@ class MeanReplica:
             without: Positions of lanes to leave out.
         """
         device = lanes[0].live.device
-        squared_distance = torch.zeros(1, dtype=torch.float64, device=device)
+        squared_distance = torch.zeros(1, dtype=self._sum_dtype(lanes[0].live), device=device)
         own: dict[Hashable, Tensor] = {k: lane.live for k, lane in enumerate(lanes) if k not in without}
         if buffers.buffers:
             buffers.pack()
@@ -117,6 +117,12 @@ class MeanReplica:
             means.append((yield from self.mean(own["buffers"].clone(), label)))
         return squared_distance.sqrt(), means
 
+    def _sum_dtype(self, like: Tensor) -> torch.dtype:
+        """Return float64, unless this rank is alone on a device, which may lack that type."""
+        if self.world.size == 1 and not like.is_cpu:
+            return torch.promote_types(like.dtype, torch.float32)
+        return torch.float64
+
     def average(self, parameters: Sequence[Tensor]) -> Comm[None]:
         """Replace each parameter by its mean over all replicas, computed in float32 or wider."""
         for parameter in parameters:
@@ -139,10 +145,10 @@ def _parts(lane: Lane, whole: bool) -> Iterator[tuple[int, Lane]]:
 def _add_squared_distance(total: Tensor, live: Tensor, mean: Tensor) -> None:
     # Tiles keep the copy in float64 small.
     for live_tile, mean_tile in in_tiles(live, mean):
-        total += (live_tile - mean_tile).double().square_().sum()
+        total += (live_tile - mean_tile).to(total.dtype).square_().sum()
 
 
 def _wait_for_device(tensor: Tensor) -> None:
     """Keep the host from queueing the next part, for which NCCL's watchdog would start to count at once."""
-    if not (tensor.is_cpu or tensor.is_meta):
+    if has_streams(tensor.device):
         functions_of(tensor.device).current_stream().synchronize()

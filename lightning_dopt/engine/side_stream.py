@@ -23,7 +23,8 @@ def functions_of(device: torch.device) -> Any:
 
 def has_streams(device: torch.device) -> bool:
     """Return whether a device can work for several threads at once. MPS has a single queue, which they must not share."""
-    return device.type not in ("cpu", "meta") and hasattr(getattr(torch, device.type, None), "Stream")
+    stream = getattr(getattr(torch, device.type, None), "Stream", None)
+    return device.type not in ("cpu", "meta") and isinstance(stream, type)
 
 
 class SideStream:

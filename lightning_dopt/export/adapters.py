@@ -25,7 +25,7 @@ def write_training(about: Mapping[str, Any], folder: Path) -> None:
     """Write :data:`TRAINING` from the description in a checkpoint."""
     facts = {key: about[key] for key in ("start", "checksum", "stops", "card") if key in about}
     if facts:
-        (folder / TRAINING).write_text(json.dumps(facts, indent=2) + "\n")
+        (folder / TRAINING).write_text(json.dumps(facts, indent=2) + "\n", encoding="utf-8")
 
 
 def read_training(folder: Path) -> dict[str, Any]:

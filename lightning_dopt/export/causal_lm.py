@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.lowrank.convert import conversions
+from lightning_dopt_command.system.files import in_order
 
 ADAPTER = "default"
 """The name that ``peft`` gives a model's only adapter."""
@@ -62,7 +63,7 @@ def _zipped(folder: Path) -> Tensor:
     """Pack the files of a folder into a tensor, which every checkpoint format can hold."""
     packed = io.BytesIO()
     with zipfile.ZipFile(packed, "w") as archive:
-        for file in sorted(file for file in folder.rglob("*") if file.is_file()):
+        for file in in_order(file for file in folder.rglob("*") if file.is_file()):
             name = zipfile.ZipInfo(file.relative_to(folder).as_posix())  # without a time: all ranks get equal bytes
             archive.writestr(name, file.read_bytes(), zipfile.ZIP_DEFLATED)
     return torch.frombuffer(bytearray(packed.getvalue()), dtype=torch.uint8)

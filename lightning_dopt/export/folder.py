@@ -24,6 +24,7 @@ from lightning_dopt_command.relay import layout
 from lightning_dopt_command.store import series
 from lightning_dopt_command.store.places import own_copy
 from lightning_dopt_command.store.status import NoRunError
+from lightning_dopt_command.system import held
 
 _BEHIND = "lightning_dopt.behind"
 
@@ -108,9 +109,9 @@ def export_checkpoint(
         for name in new:
             if Path(part, name).is_file():  # safetensors lets only the owner read its files
                 Path(part, name).chmod(target.stat().st_mode & 0o666)
-            os.replace(Path(part, name), target / name)
+            held.replace(Path(part, name), target / name)
     for name in old - new:
-        (target / name).unlink()
+        held.remove(target / name)
     when = f" of step {saved['global_step']}" if "global_step" in saved else ""
     if UNFINISHED in saved:
         when += f" (its run had not finished: saved at {saved[UNFINISHED]})"

@@ -116,12 +116,13 @@ def _add_state_of_module(state: State, prefix: str, folder: Path) -> None:
     _plain({prefix + name: value for name, value in state.items()}, folder)
     # transformers would load that file and fill the blocks with random weights. It refuses this entry, and prints it.
     file = folder / "config.json"
-    config = json.loads(file.read_text()) | {"transformers_weights": "load it with lightning_dopt.lowrank.load(folder)"}
-    file.write_text(json.dumps(config, indent=2) + "\n")
+    config = json.loads(file.read_bytes())
+    config["transformers_weights"] = "load it with lightning_dopt.lowrank.load(folder)"
+    file.write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
 
 
 def _write_conversions(converted: list[Conversion], folder: Path) -> None:
-    (folder / saved.CONVERSIONS).write_text(json.dumps(converted, indent=2) + "\n")
+    (folder / saved.CONVERSIONS).write_text(json.dumps(converted, indent=2) + "\n", encoding="utf-8")
 
 
 def _tied(kind: Any, config: Any, state: State, converted: list[Conversion]) -> Any:
@@ -150,7 +151,7 @@ def _peft(state: State, about: Mapping[str, Any], folder: Path) -> str:
         folder / "adapter_model.safetensors",
     )
     adapters.write_training(about, folder)
-    config = json.loads((folder / "adapter_config.json").read_text())
+    config = json.loads((folder / "adapter_config.json").read_text(encoding="utf-8"))
     base = f"transformers.AutoModelForCausalLM.from_pretrained({config['base_model_name_or_path']!r})"
     return f"peft.PeftModel.from_pretrained({base if config['task_type'] == 'CAUSAL_LM' else 'base_model'}, FOLDER)"
 
@@ -177,7 +178,7 @@ def _timm(state: State, about: Mapping[str, Any], folder: Path) -> str:
         "pretrained_cfg": settings,
         **({"bits": about["bits"]} if "bits" in about else {}),  # timm refuses other keys in pretrained_cfg
     }
-    (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n")
+    (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
     if not low_rank.can_merge(converted):
         return _with_factors(state, converted, folder)
     if converted:

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt._utils.patch import patch, patched
-from lightning_dopt.lightning import PACKAGE, CheckpointConnector, ModelCheckpoint, TrainerFn, TrainerStatus
+from lightning_dopt.lightning import PACKAGE, CheckpointConnector, ModelCheckpoint, TrainerFn, TrainerStatus, fabric
 
 
 def wrapped_sampler(sampler: Any) -> Any:
@@ -257,6 +257,26 @@ def let_scale_batch_size(kind: type) -> None:
 
     tuning._check_scale_batch_size_configuration = check_tuner
     finder.setup = set_up_finder
+
+
+@functools.cache
+def let_take_mps(kind: type) -> None:
+    """Let objects of a class of strategies train on MPS; Lightning refuses all that derive from DDP, but not their names."""
+    if issubclass(kind, fabric.strategies.Strategy):
+        module: Any = import_module(f"{fabric.__name__}.connector")
+        connector_class = module._Connector
+    else:
+        package = "lightning.pytorch" if PACKAGE == "lightning" else PACKAGE
+        module = import_module(f"{package}.trainer.connectors.accelerator_connector")
+        connector_class = module._AcceleratorConnector
+    check = connector_class._check_config_and_set_final_flags
+
+    @functools.wraps(check)
+    def check_flags(connector: Any, strategy: Any, *args: Any, **kwargs: Any) -> None:
+        with patched(module, ParallelStrategy=()) if isinstance(strategy, kind) else ExitStack():
+            check(connector, strategy, *args, **kwargs)
+
+    connector_class._check_config_and_set_final_flags = check_flags
 
 
 def datamodule_of(module: Any) -> Any:

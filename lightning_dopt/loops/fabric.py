@@ -18,6 +18,7 @@ from typing_extensions import override
 from lightning_dopt import plans
 from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.patch import patched
+from lightning_dopt.comm import single
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private, fabric
 from lightning_dopt.loops import calls, order
@@ -49,6 +50,7 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
         run_options = ("evaluate", "offload", "url", "site_options")
         self._options = {name: options.pop(name) for name in run_options if name in options}
         super().__init__(**options)
+        _private.let_take_mps(FabricStrategy)
         if self._ddp_kwargs:
             raise TypeError(
                 f"FabricStrategy({min(self._ddp_kwargs)}=...): no such option; the module is not wrapped in DDP"
@@ -80,6 +82,8 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
         timeout = self._timeout or timedelta(minutes=30)
         if hosted_nodes.has_place(self):
             hosted_nodes.connect(self, timeout)
+        if self.world_size == 1:
+            single.connect(timeout)
         if self.process_group_backend is None and self._crosses_by_gloo():
             _private.set_backend(self, "gloo")
         needs_gloo = self.root_device.type == "cpu" or self.process_group_backend == "gloo"

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from lightning_dopt import plans
 from lightning_dopt._utils.part import as_part
-from lightning_dopt.comm import groups, relayed
+from lightning_dopt.comm import groups, relayed, single
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.processes import failure, launcher, rendezvous
@@ -114,13 +114,13 @@ def connect_ranks(device: torch.device, timeout: timedelta, plan: Plan) -> None:
     if dist.is_initialized():
         return
     failure.warn_of_stale_addresses()
-    options: dict[str, Any] = {}
-    if "WORLD_SIZE" not in os.environ:
-        options = {"store": dist.HashStore(), "rank": 0, "world_size": 1}  # type: ignore[attr-defined]
+    if os.environ.get("WORLD_SIZE", "1") == "1":
+        single.connect(timeout)
+        return
     place = rendezvous.Place.of_environment()
     backend = _backend(device, place, plan)
     with rendezvous.connecting(place, timeout, backend == "gloo"):
-        dist.init_process_group(backend, timeout=timeout, **options)
+        dist.init_process_group(backend, timeout=timeout)
 
 
 def _backend(device: torch.device, place: rendezvous.Place | None, plan: Plan) -> str:

@@ -15,17 +15,19 @@ from lightning_dopt.errors import RefusalError
 _WITHOUT_BACKEND = ("mps", "xla", "meta")
 
 
-def refuse_devices(owner: str, devices: Sequence[torch.device] | None) -> None:
-    """Refuse devices for which ``torch.distributed`` has no backend.
+def refuse_devices(owner: str, devices: Sequence[torch.device] | None, can_be_single: bool = True) -> None:
+    """Refuse devices for which ``torch.distributed`` has no backend. A machine of a run needs none for one device of MPS.
 
     Raises:
         ValueError: one of ``devices`` is such a device.
     """
     for device in devices or ():
-        if device.type in _WITHOUT_BACKEND:
+        is_single_mps = device.type == "mps" and len(devices or ()) == 1
+        if device.type in _WITHOUT_BACKEND and not (is_single_mps and can_be_single):
+            hosted = "`slow_link` under `dopt host` or `dopt join`, or " if is_single_mps else ""
             raise RefusalError(
                 f"{owner}: needs accelerator='cpu' or 'gpu' (CUDA), not {device.type!r}; torch.distributed cannot send from "
-                f"{device.type.upper()}, so use Trainer(accelerator='cpu')"
+                f"{device.type.upper()}, so use {hosted}Trainer(accelerator='cpu')"
             )
 
 

@@ -13,6 +13,7 @@ from lightning_dopt.lightning import SIGTERMException, _private
 from lightning_dopt.processes.acknowledge import Acknowledgment
 from lightning_dopt.processes.stop_step import StepAgreement, store_of_run
 from lightning_dopt.processes.watch import Watch
+from lightning_dopt_command.system import signals
 
 PATIENCE = 10.0
 """Seconds from the signal until a rank stops on its own; schedulers kill after 30 s, and a checkpoint takes time."""
@@ -165,7 +166,7 @@ class StopSignal:
         if self.trainer.world_size == 1:
             _private.received_sigterm(self.trainer)
         launcher = self.trainer.strategy.launcher
-        if launcher is not None:
+        if launcher is not None and signals.CAN_SEND:
             launcher.kill(signum)  # passes the signal on to the processes that this one has started
 
     def before_batch(self) -> None:

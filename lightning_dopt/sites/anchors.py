@@ -390,9 +390,10 @@ def norm_of(values: Tensor) -> float:
 
 
 def _norms_of_parts(values: Tensor) -> list[float]:
-    """Return the norms of parts, each of which is converted to float64. A device is waited for once."""
-    parts = torch.split(values, 1 << 18 if values.is_cpu else 1 << 22)
-    return torch.stack([torch.linalg.vector_norm(part, dtype=torch.float64) for part in parts]).tolist()
+    """Return the norms of parts, in float64 on the host. A device, which may lack that type, is waited for once."""
+    if values.is_cpu:
+        return [float(torch.linalg.vector_norm(part, dtype=torch.float64)) for part in values.split(1 << 18)]
+    return torch.stack([torch.linalg.vector_norm(part) for part in values.split(1 << 22)]).tolist()
 
 
 def with_sizes(offer: Offer, anchors: Mapping[FlatFragment, Anchor], live: Mapping[FlatFragment, Tensor]) -> Offer:

@@ -10,6 +10,7 @@
     logs            names the folder with the logs of ``dopt fit``
     first-steps     left by a command that has ended in its first two steps
     lacked-memory   left by a command that has run out of memory
+    stop-requests   on Windows: the signals for the command
     restart/        the checkpoint from which a restarted command resumes
     runs/<n>/       own/ and restart/ of the n-th fit, from the second on
     own/            the training process's own copy of the model
@@ -22,7 +23,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 import secrets
@@ -36,6 +36,7 @@ from lightning_dopt_command import atomic
 from lightning_dopt_command.errors import as_refusal
 from lightning_dopt_command.relay import layout
 from lightning_dopt_command.store import latest, places, progress, series
+from lightning_dopt_command.system import files, held
 
 STARTING = ".starting"
 _LONGEST_NAME = 80
@@ -98,13 +99,13 @@ class Folder:
         for name in (places.OWN, "restart", series.RUNS, progress.UNFINISHED):
             if (self.path / name).exists():
                 aside.mkdir(exist_ok=True)
-                (self.path / name).rename(aside / name)
+                held.replace(self.path / name, aside / name)
 
     def begin_command(self) -> None:
         """Remove what an earlier start of the command has told the launcher."""
-        self.joined.unlink(missing_ok=True)
-        (self.path / progress.FILE).unlink(missing_ok=True)
-        (self.path / latest.FILE).unlink(missing_ok=True)
+        held.remove(self.joined)
+        held.remove(self.path / progress.FILE)
+        held.remove(self.path / latest.FILE)
 
     def end_command(self, status: int) -> None:
         """Note whether the same command has work left, for which it must pass through its finished fits."""
@@ -137,14 +138,10 @@ class Folder:
 
     def _take_lock(self) -> None:
         deadline = time.monotonic() + _LOCK_SECONDS
-        while True:
-            try:
-                fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                return
-            except BlockingIOError:
-                if time.monotonic() > deadline:
-                    problem = f"--dir {self.typed} is in use by another `dopt host` or `dopt join`"
-                    raise as_refusal(OSError(f"{problem}: stop that one, or use a different --dir")) from None
+        while not files.lock(self.lock):
+            if time.monotonic() > deadline:
+                problem = f"--dir {self.typed} is in use by another `dopt host` or `dopt join`"
+                raise as_refusal(OSError(f"{problem}: stop that one, or use a different --dir"))
             time.sleep(0.05)
 
     def _earlier_name(self) -> str | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 import time
 
 from lightning_dopt_command.errors import RefusalError
@@ -16,6 +15,7 @@ from lightning_dopt_command.relay.roster import Roster
 from lightning_dopt_command.relay.switchboard import Switchboard
 from lightning_dopt_command.store import log, places
 from lightning_dopt_command.store.host import false_start, needs, repair, server
+from lightning_dopt_command.system import terminal
 
 INVITATION = "invitation"
 FOUNDER = f"{places.OBJECTS}/founder"
@@ -108,9 +108,9 @@ def _invite(service: server.Host, options: HostOptions, folder: Folder, launcher
         raise RefusalError(f"--address {options.address}: {error}") from None
     folder.write(INVITATION, public.word + "\n")
     launcher.say(f"serving at {public.address}; the invitation is in {folder.typed / INVITATION}, keep it secret")
-    launcher.say(f"to see all machines in a browser: {shlex.join(['dopt', 'watch', str(folder.typed)])}")
+    launcher.say(f"to see all machines in a browser: {terminal.join(['dopt', 'watch', str(folder.typed)])}")
     launcher.say("on each other machine, run:")
-    command = shlex.join(options.command) or "python train.py"
+    command = terminal.join(options.command) or "python train.py"
     print(f"\n  dopt join {public.word} -- {command}\n", flush=True)
     if options.address is None:
         advice = addresses.advice(public.host, public.port)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shlex
 import time
 from contextlib import suppress
 from dataclasses import replace
@@ -18,6 +17,7 @@ from lightning_dopt_command.hosted.options import JoinOptions
 from lightning_dopt_command.relay.uplink import Uplink
 from lightning_dopt_command.store import log, places, stores
 from lightning_dopt_command.store.host import invitation
+from lightning_dopt_command.system import terminal
 
 PATIENCE = 3.0
 """Seconds for which a host may be unreachable without a line: it may just be starting."""
@@ -129,7 +129,7 @@ async def _await_host(store: stores.Store, folder: Folder, launcher: Launcher, m
             launcher.say(problem)
             launcher.say(f"still trying after {waited:.0f} s; to try a different address, pass --address HOST:PORT")
             if places.own_copy(folder.path) is not None:
-                typed = shlex.quote(str(folder.typed))
+                typed = terminal.quote(str(folder.typed))
                 launcher.say(
                     f"if the host is lost for good, `dopt host --dir {typed} -- ...` continues from this machine's own copy"
                 )

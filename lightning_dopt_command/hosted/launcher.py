@@ -7,8 +7,8 @@ import os
 import secrets
 import signal
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager, suppress
 
 from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.hosted.child import Child
@@ -21,6 +21,7 @@ from lightning_dopt_command.relay.tasks import Tasks
 from lightning_dopt_command.relay.uplink import Uplink
 from lightning_dopt_command.store import latest, places
 from lightning_dopt_command.store.host import invitation
+from lightning_dopt_command.system import signals, tree
 
 GRACE = 120.0
 """Seconds in which the command's other processes may save and end, after its first one has."""
@@ -63,24 +64,19 @@ class Launcher:
         """Set by a signal that asks to end."""
 
     def __enter__(self) -> Launcher:
-        handlers = {
-            signal.SIGINT: self._stop,
-            signal.SIGTERM: self._stop,
-            signal.SIGHUP: self._stop,
-            signal.SIGUSR1: self._pass_on,
-            signal.SIGUSR2: self._pass_on,
-            signal.SIGTSTP: self._suspend,
-        }
-        if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # under nohup
-            del handlers[signal.SIGHUP]
-        self._handled = list(handlers)
-        for number, handler in handlers.items():
-            asyncio.get_running_loop().add_signal_handler(number, handler, number)
+        self._undo = ExitStack()
+        handlers: list[tuple[list[int], Callable[[int], None]]] = [
+            (signals.ending(), self._stop),
+            (signals.of_users(), self._pass_on),
+            (signals.suspending(), lambda _: tree.suspend(self._child)),
+        ]
+        for numbers, handler in handlers:
+            for number in numbers:
+                self._undo.callback(tree.handle(number, handler))
         return self
 
     def __exit__(self, *_: object) -> None:
-        for number in self._handled:
-            asyncio.get_running_loop().remove_signal_handler(number)
+        self._undo.close()
 
     @property
     def signal_status(self) -> int:
@@ -212,18 +208,18 @@ class Launcher:
         return environment
 
     async def _run(self, environment: dict[str, str]) -> int:
-        with Child(self._options.command, environment, self._folder.lock) as child:
+        with Child(self._options.command, environment, self._folder) as child:
             self._child = child
             reminder = asyncio.get_running_loop().call_later(JOIN_SECONDS, self._say_if_not_joined)
             watches = Tasks()
             watches.start(self._watch_steps(child))
             if self._ranks is not None:
                 watches.start(self._watch_ranks(self._ranks, child))
-            status = await child.status()
+            status = await child.ends()
             await watches.cancel()
             reminder.cancel()
             grace = GRACE
-            if self._signal in (signal.SIGTERM, signal.SIGHUP):
+            if self._signal not in (0, signal.SIGINT):
                 child.send(signal.SIGTERM)  # a shell dies without telling its children
             elif status and not self._signal:
                 child.send(signal.SIGTERM)
@@ -267,12 +263,6 @@ class Launcher:
     def _pass_on(self, number: int) -> None:
         if self._child is not None:
             self._child.send(number)
-
-    def _suspend(self, _: int) -> None:
-        """Handle Ctrl-Z: stop together with the command, and continue together."""
-        self._pass_on(signal.SIGSTOP)
-        os.kill(os.getpid(), signal.SIGSTOP)
-        self._pass_on(signal.SIGCONT)
 
 
 def _how(status: int) -> str:

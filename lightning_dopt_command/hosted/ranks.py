@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import resource
 import secrets
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 
-from lightning_dopt_command import readings
+from lightning_dopt_command import readings, system
 from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.hosted import door
 from lightning_dopt_command.hosted.child import TICK
@@ -23,6 +21,7 @@ from lightning_dopt_command.relay.streams import MOST, Streams
 from lightning_dopt_command.relay.tasks import Tasks
 from lightning_dopt_command.relay.uplink import Uplink
 from lightning_dopt_command.store import log, places
+from lightning_dopt_command.system import limits
 from lightning_dopt_command.version import __version__
 
 GRACE = 5.0
@@ -90,6 +89,11 @@ class FixedRanks:
         if len(uplink.view.names) < 2:
             self.command.lacks_machines = True
             return None
+        # Elsewhere gloo has another transport, whose addresses the launcher cannot replace.
+        if not system.IS_LINUX:
+            raise RefusalError(
+                f'fixed ranks need Linux, not {system.NAME}; use strategy="slow_link", without --lockstep'
+            )
         if door.series_of(uplink.view.release) != door.series_of(__version__):
             raise RefusalError(f"{door.releases_in_words(uplink)}; fixed ranks need the same release, so update both")
         uplink.tell(wants_number=True)
@@ -145,7 +149,7 @@ class FixedRanks:
         uplink = self._uplink
         view = uplink.view
         number = view.starts.index(uplink.report.start)
-        _allow_more_files()
+        limits.allow_open_files(2 * MOST)  # a socket for each pair of ranks in each group
         secret = os.environ.get(log.SECRET, "")
         uplink.channels = Channels(view.attempt, number, len(view.names), uplink.has_news.set, secret)
         self._streams = Streams(uplink.channels)
@@ -301,12 +305,3 @@ async def _until(condition: Callable[[], object], seconds: float = float("inf"))
     deadline = time.monotonic() + seconds
     while not condition() and time.monotonic() < deadline:
         await asyncio.sleep(TICK)
-
-
-def _allow_more_files() -> None:
-    """Raise the limit of open files: the launcher has a socket for each pair of ranks in each group."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = 2 * MOST if hard == resource.RLIM_INFINITY else min(2 * MOST, hard)
-    if 0 <= soft < wanted:
-        with suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

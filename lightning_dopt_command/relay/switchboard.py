@@ -77,6 +77,9 @@ class Switchboard:
     async def _is_taken(self, name: str, launch: str) -> bool:
         if name == self._own_name:
             return launch != self._own_launch
+        # The disks of Windows and macOS would take two such names for one.
+        if any(other != name and other.lower() == name.lower() for other in (self._own_name, *self._lines)):
+            return True
         holder = self._lines.get(name)
         if holder is None or holder.launch == launch:
             return False

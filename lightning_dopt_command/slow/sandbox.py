@@ -27,9 +27,6 @@ def run(job: Callable[[list[int]], int]) -> int:
 
     The job gets a list to which SIGTERM, Ctrl-C and a hang-up of the calling process are appended as they arrive.
     """
-    if sys.platform != "linux":
-        say("needs Linux")
-        return SETUP_FAILED
 
     def first_process() -> int:
         signals: list[int] = []

@@ -16,6 +16,8 @@ from functools import lru_cache
 from pathlib import Path
 
 from lightning_dopt_command import atomic
+from lightning_dopt_command.system import held
+from lightning_dopt_command.system.files import to_disk
 
 RECORDS, FOLDER = "rounds", "packed-rounds"
 LOOSE = 832
@@ -42,10 +44,10 @@ def write(run: Path, names: list[str]) -> None:
     head = json.dumps({name: len(data) for name, data in records.items()}).encode()
     content = gzip.compress(b"".join([head, b"\n", *records.values()]), compresslevel=6)
     atomic.write(run / FOLDER / f"{names[0]}-{names[-1]}", content)
-    atomic.to_disk(run / FOLDER)
-    atomic.to_disk(run)
+    to_disk(run / FOLDER)
+    to_disk(run)
     for name in names:
-        (run / RECORDS / name).unlink()
+        held.remove(run / RECORDS / name)
 
 
 def covering(path: Path) -> list[Path]:

@@ -21,6 +21,8 @@ from lightning_dopt_command.errors import Refusal, RefusalError, as_refusal
 from lightning_dopt_command.store import packs
 from lightning_dopt_command.store.credentials import settings
 from lightning_dopt_command.store.host import invitation, pasted
+from lightning_dopt_command.system import held
+from lightning_dopt_command.system.files import to_disk
 
 SCHEMES = ("s3", "gs", "az")
 EXTRA = "pip install obstore boto3 safetensors cryptography"
@@ -187,8 +189,8 @@ class FolderStore(Store):
 
     def _read(self, path: Path) -> bytes | None:
         try:
-            with self._refusals():
-                return path.read_bytes()
+            with self._refusals(), held.open_to_read(path) as file:
+                return file.read()
         except FileNotFoundError:
             self._require_mount()
             return packs.read(path)
@@ -199,9 +201,9 @@ class FolderStore(Store):
         with self._refusals():
             self._make_folders(path.parent)
             try:
-                with atomic.replacing(path, rename=os.replace if replace else self._link) as temporary:
+                with atomic.replacing(path, rename=held.replace if replace else self._link) as temporary:
                     temporary.write_bytes(data)
-                    atomic.to_disk(temporary)
+                    to_disk(temporary)
             except FileExistsError:
                 return False
             return True
@@ -251,7 +253,7 @@ class FolderStore(Store):
     def _delete(self, keys: Sequence[str]) -> None:
         with self._refusals():
             for key in keys:
-                (self.root / key).unlink(missing_ok=True)
+                held.remove(self.root / key)
         folders = {folder for key in keys for folder in Path(key).parents if folder.parts}
         for folder in sorted(folders, reverse=True):  # inner ones first
             with contextlib.suppress(OSError):  # not empty

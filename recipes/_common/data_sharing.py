@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import sys
 import threading
 import time
@@ -18,6 +17,7 @@ from lightning.pytorch import Trainer
 from lightning_dopt.comm import plain
 from lightning_dopt.data import PartitionSampler, replica_of
 from lightning_dopt.strategies.link import has_other_machines
+from lightning_dopt_command.system import tree
 
 from .errors import InputError
 from .wording import listed
@@ -200,4 +200,4 @@ class Shares:
 
 def leave_process_group(worker: int) -> None:
     """A ``worker_init_fn``: SIGTERM to a job's process group would kill a loader's workers before the ranks have saved."""
-    os.setpgid(0, 0)
+    tree.leave_group()

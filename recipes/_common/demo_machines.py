@@ -105,7 +105,7 @@ class Job:
         command = [*launcher, *DOPT, "fit", *self.options, "--trainer.accelerator=cpu", "--trainer.devices=1", *options]
         command += [f"--trainer.callbacks+={_STOPWATCH}", "--trainer.callbacks.path=measured.json"]
         environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"} | variables
-        with (home / "output.txt").open("w") as output:
+        with (home / "output.txt").open("w", encoding="utf-8") as output:
             process = subprocess.Popen(
                 command, cwd=home, env=environment, stdout=output, stderr=output, start_new_session=True
             )
@@ -120,7 +120,7 @@ class Job:
         for machine, status in enumerate(statuses):
             if status:
                 output = self.home(machine) / "output.txt"
-                last_lines = output.read_text().splitlines()[-5:]
+                last_lines = output.read_text(encoding="utf-8").splitlines()[-5:]
                 raise TrainingError(
                     "\n".join([f"A training run failed with status {status}; see {output}", *last_lines])
                 )
@@ -131,7 +131,7 @@ class Job:
             await asyncio.sleep(_POLL_SECONDS)
 
     def _measured(self, machine: int) -> dict[str, float]:
-        return json.loads((self.home(machine) / "measured.json").read_text())
+        return json.loads((self.home(machine) / "measured.json").read_text(encoding="utf-8"))
 
     def _result(self, sent: int) -> Training:
         machines = [self._measured(machine) for machine in range(len(self._processes))]

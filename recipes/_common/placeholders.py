@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 from collections.abc import Sequence
+
+from lightning_dopt_command.system import terminal
 
 from .wording import listed
 
@@ -34,6 +35,6 @@ def placeholder_doubts(classes: Sequence[str]) -> list[str]:
     found = placeholders(classes)
     if not found:
         return []
-    value = shlex.quote(json.dumps(found, ensure_ascii=False))
+    value = terminal.quote(json.dumps(found, ensure_ascii=False))
     doubt = f"the label(s) {listed(map(repr, found))} are trained as classes, but they may mean that a row has no label"
     return [f"{doubt} (--data.ignore_labels {value} skips those examples)"]

@@ -18,6 +18,7 @@ from lightning_dopt.data import rank_sampler
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import COMPRESSED, FileError, is_hidden, read_bytes, read_text, suffix
 from lightning_dopt.tools import check_choice, check_float, check_int
+from lightning_dopt_command.system.files import in_order
 
 from .._common.loading import memory_loader
 
@@ -32,7 +33,7 @@ def text_files(path: str | None, pattern: str | None) -> list[Path]:
         FileNotFoundError: there are none.
     """
     if path is None:
-        return sorted(_standard_library(Path(sysconfig.get_paths()["stdlib"])))
+        return in_order(_standard_library(Path(sysconfig.get_paths()["stdlib"])))
     root = Path(path).expanduser()
     if not root.exists():
         raise FileNotFoundError(f"TextFolder(path={path!r}): no such file or folder")
@@ -60,14 +61,16 @@ def _matching(root: Path, pattern: str) -> list[Path]:
     }
     if not any(map(is_hidden, Path(pattern).parts)):
         found = {file for file in found if not any(map(is_hidden, file.relative_to(root).parts))}
-    return sorted(file for file in found if file.suffix.lower() not in COMPRESSED or file.with_suffix("") not in found)
+    return in_order(
+        file for file in found if file.suffix.lower() not in COMPRESSED or file.with_suffix("") not in found
+    )
 
 
 def _prose_or_code(path: str, files: list[Path]) -> list[Path]:
     """Choose the texts or the Python sources, whichever have more bytes, and name what is left out."""
     kinds = [[file for file in files if suffix(file) in endings] for endings in (_PROSE, (".py",))]
     chosen = max(kinds, key=lambda kind: sum(file.stat().st_size for file in kind))
-    others = sorted(set(files) - set(chosen), key=lambda file: (-file.stat().st_size, file))
+    others = sorted(set(files) - set(chosen), key=lambda file: (-file.stat().st_size, file.parts))
     if chosen and others:
         names = ", ".join(file.name for file in others[:3]) + ", ..." * (len(others) > 3)
         warnings.warn(

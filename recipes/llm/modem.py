@@ -133,10 +133,10 @@ def bytes_sent() -> int:
 
 def largest_memory(forget: bool = False) -> float:
     """The largest resident memory of this process in MB, since the last call with ``forget``; on Linux."""
-    found = re.search(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text())
+    found = re.search(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text(encoding="utf-8"))
     assert found is not None
     if forget:
-        Path("/proc/self/clear_refs").write_text("5")
+        Path("/proc/self/clear_refs").write_text("5", encoding="utf-8")
     return int(found[1]) * 1024 / 1e6
 
 

@@ -285,7 +285,9 @@ def save(results: Mapping[str, Sequence[Result | Pass]], args: argparse.Namespac
     """Write options and results to the file of ``--json``, if there is one."""
     if args.json:
         found = {name: [asdict(run) for run in runs] for name, runs in results.items()}
-        Path(args.json).write_text(json.dumps({"options": vars(args), "runs": found}, indent=1, default=str) + "\n")
+        Path(args.json).write_text(
+            json.dumps({"options": vars(args), "runs": found}, indent=1, default=str) + "\n", encoding="utf-8"
+        )
 
 
 def main(words: list[str] | None = None) -> None:

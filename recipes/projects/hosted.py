@@ -26,13 +26,13 @@ class Machine:
     def __init__(self, folder: Path, command: Sequence[str]) -> None:
         folder.mkdir()
         self._log = folder / "output"
-        with self._log.open("w") as log:
+        with self._log.open("w", encoding="utf-8") as log:
             self.process = subprocess.Popen(command, cwd=folder, stdout=log, stderr=subprocess.STDOUT)
 
     def output(self) -> str:
         """Wait for the end, and return all that the command has printed."""
         status = self.process.wait(SECONDS)
-        output = self._log.read_text()
+        output = self._log.read_text(encoding="utf-8")
         if status:
             raise SystemExit(f"{output}\nthe command has ended with status {status}")
         return output

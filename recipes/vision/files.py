@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.files import COMPRESSED, FileError, first_line, read_bytes
+from lightning_dopt_command.system.files import in_order
 
 _TORCHVISION = {"mnist": "MNIST", "fashion_mnist": "FashionMNIST", "cifar10": "CIFAR10"}
 _IDX_TYPES = {0x08: "u1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}
@@ -76,7 +77,7 @@ def find(dataset: str, root: Path) -> list[Path] | None:
 
 def _entries(folder: Path) -> dict[str, Path]:
     """What a folder holds, by names in lower case, with hyphens between words and without an ending of compression."""
-    paths = sorted(folder.iterdir()) if folder.is_dir() else []
+    paths = in_order(folder.iterdir()) if folder.is_dir() else []
     names = [path.stem if path.suffix.lower() in COMPRESSED else path.name for path in paths]
     return {re.sub("[._]", "-", name.lower()): path for name, path in zip(names, paths, strict=True)}
 

@@ -16,6 +16,7 @@ from typing_extensions import override
 
 from lightning_dopt.files import walk
 from lightning_dopt.tools import check_int
+from lightning_dopt_command.system.files import in_order
 
 from .._common.errors import InputError
 from .._common.loading import default_workers, start_method
@@ -59,7 +60,7 @@ class ImageInputs(Inputs):
     def _files(self) -> list[str]:
         if not self.path.is_dir():
             return [str(self.path)]
-        found = sorted(walk(self.path))
+        found = in_order(walk(self.path))
         others = [file for file in found if file.suffix.lower() not in SUFFIXES]
         if len(others) == len(found):
             raise InputError(f"{self.path}: the folder has no images")

@@ -19,7 +19,7 @@ import pytest
 import torch
 from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 
-from lightning_dopt_command.hosted import guard
+from lightning_dopt_command.system import guard
 
 
 class Forked:

@@ -41,7 +41,8 @@ LAZY = (
 
 def prepare_for_forks() -> None:
     """Set up the process that runs the tests, from which ranks and machines are forked."""
-    os.register_at_fork(after_in_child=gc.freeze)  # only the parent can delete its process groups
+    if hasattr(os, "fork"):
+        os.register_at_fork(after_in_child=gc.freeze)  # only the parent can delete its process groups
     with contextlib.suppress(AttributeError, OSError):  # more processes than cores: see lightning_dopt/comm/threads.py
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     lightning_environment.find_free_network_port = free_port

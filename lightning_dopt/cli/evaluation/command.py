@@ -195,7 +195,7 @@ class _Evaluation(DoptCLI):
         if file is not None and self.trainer.is_global_zero:
             metrics = {name.removeprefix("test/"): value for result in results for name, value in result.items()}
             report = getattr(self.model, "test_report", None) or metrics
-            file.write_text(json.dumps(report, indent=2) + "\n")
+            file.write_text(json.dumps(report, indent=2) + "\n", encoding="utf-8")
 
     def predict(self, **kwargs: Any) -> None:
         """Predict. The recipes write a file."""

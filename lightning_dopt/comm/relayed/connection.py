@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -109,8 +108,7 @@ def connect(
 
 
 def _set_variables(machine: Machine, local_size: int) -> None:
-    loopback = "lo0" if sys.platform == "darwin" else "lo"
-    os.environ.update(GLOO_SOCKET_IFNAME=loopback, NCCL_SOCKET_IFNAME=loopback, TORCH_GLOO_LAZY_INIT="0")
+    os.environ.update(GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo", TORCH_GLOO_LAZY_INIT="0")
     os.environ.update(NODE_RANK=str(machine.number), LOCAL_WORLD_SIZE=str(local_size))
     if "GROUP_RANK" in os.environ:  # torchrun knows only this machine
         os.environ["GROUP_RANK"] = str(machine.number)

@@ -19,6 +19,7 @@ from lightning_dopt.processes.survivors import Survivors, warn_of_launcher
 from lightning_dopt.strategies.base import ray_train
 from lightning_dopt.strategies.base.flags import PendingStop
 from lightning_dopt.strategies.base.strategy import BaseStrategy
+from lightning_dopt_command import system
 
 T = TypeVar("T")
 
@@ -45,6 +46,11 @@ class Collectives(BaseStrategy, DDPStrategy):
 
     def __init__(self, *, start_method: StartMethod, **options: Any) -> None:
         check_choice(type(self).__name__, "start_method", start_method, ("popen", "spawn", "fork", "forkserver"))
+        if start_method.startswith("fork") and not system.CAN_FORK:
+            raise RefusalError(
+                f"{type(self).__name__}(start_method={start_method!r}): {system.NAME} cannot fork; train from a script, "
+                "with a name without '_notebook'"
+            )
         super().__init__(start_method=start_method, **options)
 
     @property

@@ -17,7 +17,7 @@ from typing_extensions import override
 from lightning_dopt._utils.checks import check_duration
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.checkpoints.rank_files import RankFiles
-from lightning_dopt.comm import groups, outside, plain, relayed
+from lightning_dopt.comm import groups, outside, plain, relayed, single
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.waits import Waiting
@@ -62,6 +62,8 @@ class BaseStrategy(RankFiles):
     divides_loss = False
     """Whether a training step is no single loss of the whole network: it runs in stages, or has two levels."""
     _joins_hosted_runs = False
+    _can_be_single = False
+    """Whether one rank takes the group of :mod:`lightning_dopt.comm.single`."""
     driver: PlanDriver | None = None
     """Runs the plan between replicas during a fit; ``None`` without a plan."""
     __signature__: inspect.Signature | None
@@ -147,7 +149,7 @@ class BaseStrategy(RankFiles):
 
     def set_world_ranks(self) -> None:
         """Refuse devices that cannot communicate. Called when the Trainer is made, before any process starts."""
-        devices.refuse_devices(type(self).__name__, self.parallel_devices)
+        devices.refuse_devices(type(self).__name__, self.parallel_devices, can_be_single=self._can_be_single)
         if not self._joins_hosted_runs and not self._why_not_relayed():
             hosted_nodes.take_place(self)
         super().set_world_ranks()  # type: ignore[misc]
@@ -183,6 +185,8 @@ class BaseStrategy(RankFiles):
         self._enter_hosted_run()
         failure.warn_of_stale_addresses()
         self.set_world_ranks()
+        if self._can_be_single and self.world_size == 1:
+            single.connect(self.timeout)
         needs_gloo = self.root_device.type == "cpu" or getattr(self, "process_group_backend", None) == "gloo"
         with rendezvous.connecting(rendezvous.Place.of_strategy(self), self.timeout, needs_gloo):
             super().setup_environment()

@@ -75,7 +75,7 @@ class Bookmark:
         self._starts: dict[str, float] = {}
         self._noted = 0.0
         with suppress(OSError, ValueError, KeyError):  # the rank then begins again, which only repeats samples
-            saved = json.loads(path.read_text())
+            saved = json.loads(path.read_text(encoding="utf-8"))
             self.reached, self._starts = saved["reached"], saved["starts"]
 
     def start_of(self, step: int) -> float:

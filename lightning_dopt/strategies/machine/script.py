@@ -39,7 +39,7 @@ _MAY_DIFFER = re.compile(
 """Names of places, of the hardware, of the length and the logs of a run, and of secrets. A difference in them is only mentioned."""
 _HIDDEN = "#"
 """Begins the hash that stands for a text."""
-_PATH = re.compile(r"[/~]|\.\.?/|\w+://")
+_PATH = re.compile(r"[/~]|\.\.?[/\\]|\w+://|[A-Za-z]:[/\\]|\\\\\w")
 _LONGEST = 60
 _DEPTH = 6
 

@@ -14,6 +14,7 @@ from lightning_dopt.checkpoints.rank_store import warns_on_error
 from lightning_dopt.lightning import Callback, ModelCheckpoint, Trainer, _private, move_data_to_device, rank_zero_warn
 from lightning_dopt.strategies.restarts.damaged import is_damaged
 from lightning_dopt_command import atomic
+from lightning_dopt_command.system.files import to_disk
 
 
 class BestScores(Callback):
@@ -96,7 +97,7 @@ class BestScores(Callback):
             with atomic.replacing(self._path) as temporary:
                 with temporary.open("wb") as file:
                     torch.save({"callbacks": states, "metrics": metrics}, file)
-                atomic.to_disk(temporary)
+                to_disk(temporary)
 
 
 def _savers(trainer: Trainer) -> list[ModelCheckpoint]:

@@ -44,6 +44,7 @@ class RestartCheckpoint(Callback):
         self.is_resuming = False
         """Whether the fit is loading this checkpoint, and has not begun to train."""
         self._step = 0
+        self._has_failed = False
 
     @property
     def own_folder(self) -> Path:
@@ -107,8 +108,12 @@ class RestartCheckpoint(Callback):
             # Through the class, since callbacks wrap the method to learn of the user's checkpoints.
             Trainer.save_checkpoint(self.trainer, self.path, weights_only=False)
         except self.errors as error:  # a script without checkpoints may have state that cannot be saved
-            rank_zero_warn(f"{self.path} cannot be saved, so {self.loss}: {error}")
+            # The next save tries again: a full disk or a program that holds the file may be gone by then.
+            if not self._has_failed:
+                rank_zero_warn(f"{self.path} cannot be saved, so {self.loss}: {error}")
+            self._has_failed = True
             return False
+        self._has_failed = False
         if self.trainer.local_rank == 0:
             with suppress(OSError):  # the next save reports a full disk
                 self.own_folder.mkdir(parents=True, exist_ok=True)

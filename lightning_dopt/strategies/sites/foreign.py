@@ -37,7 +37,7 @@ def check_strategy(trainer: Trainer) -> None:
 def _has_further_training() -> bool:
     """Return whether the script's text shows a second training, which may be the one that joins."""
     try:
-        text = Path(sys.argv[0]).read_text()
+        text = Path(sys.argv[0]).read_text(encoding="utf-8")
     except (OSError, ValueError):
         return False
     names_ours = re.search(r"slow_link|SlowLink|SiteStrategy|attach", text) is not None

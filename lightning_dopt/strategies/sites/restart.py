@@ -107,7 +107,7 @@ class SiteRestart(RestartCheckpoint):
         if not self._rounds.leader.tell(is_due)[0]:
             return
         began = time.monotonic()
-        self.works = self.save({**self._own, "run": self._rounds.loaders.run})
+        self.save({**self._own, "run": self._rounds.loaders.run})
         seconds = time.monotonic() - began
         self._rounds.clock.restart()
         self._times.plan(seconds)

@@ -192,6 +192,7 @@ class AtSite(BaseStrategy):
         super().__init__(timeout=timeout, process_group_backend=process_group_backend, **options)
         self._checkpoints.resume = self._resume = SiteResume()
         _private.let_scale_batch_size(SiteStrategy)
+        _private.let_take_mps(SiteStrategy)
 
     def _inner_options(self, sharding: dict[str, Any], start_method: StartMethod) -> dict[str, Any]:
         """Return the options of the strategy within the site."""
@@ -535,6 +536,7 @@ class SiteStrategy(AtSite, ReplicaStrategy):
     """
 
     _engine_class = MachineEngine
+    _can_be_single = True
 
     @classmethod
     @override

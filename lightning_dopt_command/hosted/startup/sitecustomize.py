@@ -48,6 +48,16 @@ def _import_when_asked(registry: Any, package: str) -> None:
     registry.available_strategies = available_strategies
 
 
+def _listen_to_launcher() -> None:
+    """Receive requests to stop on Windows. The file is run by its path, since this interpreter may lack the package."""
+    package = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+    spec = PathFinder.find_spec("signals", [os.path.join(package, "system")])
+    if spec is not None and spec.loader is not None:
+        module = module_from_spec(spec)
+        spec.loader.exec_module(module)
+        module.listen()
+
+
 def _run_hidden_file() -> None:
     """Run the ``sitecustomize`` that Python would have found without this one."""
     here = os.path.dirname(os.path.abspath(__file__))
@@ -59,4 +69,6 @@ def _run_hidden_file() -> None:
 
 if __name__ == "sitecustomize":
     sys.meta_path.insert(0, _RegistryFinder)
+    if "DOPT_STOP_REQUESTS" in os.environ:
+        _listen_to_launcher()
     _run_hidden_file()

@@ -6,10 +6,10 @@ import asyncio
 import contextlib
 import hashlib
 import ipaddress
-import os
 import socket
 import ssl
 import urllib.request
+from collections.abc import Mapping
 from typing import Any
 
 import aiohttp
@@ -21,6 +21,7 @@ from lightning_dopt_command.store.host import wire
 from lightning_dopt_command.store.host.invitation import Invitation
 from lightning_dopt_command.store.host.resolver import Resolver
 from lightning_dopt_command.store.stores import RefusedError, RewoundError
+from lightning_dopt_command.system import terminal
 
 POOL_SECONDS = 30.0
 """Time for which an unused connection is kept. Routers forget quiet connections, some after a minute."""
@@ -35,13 +36,16 @@ FAILURES = (aiohttp.ClientError, OSError, asyncio.TimeoutError, _WrongCertificat
 
 
 def proxy_for(invitation: Invitation) -> URL | None:
-    """Return the proxy that ``HTTPS_PROXY`` and ``NO_PROXY`` give for a host. This machine itself needs none.
+    """Return the proxy that ``HTTPS_PROXY``, ``ALL_PROXY`` and ``NO_PROXY`` give for a host, as for curl.
+
+    This machine itself needs none.
 
     Raises:
         ValueError: the proxy is no HTTP proxy. The message does not repeat it, since it may hold a password.
     """
-    text = urllib.request.getproxies().get("https")
-    if not text or _is_loopback(invitation.host) or urllib.request.proxy_bypass(invitation.address):
+    proxies = urllib.request.getproxies()
+    text = proxies.get("https") or _for_all(proxies)
+    if not text or _is_loopback(invitation.host) or _is_excepted(invitation):
         return None
     if "://" not in text:
         text = f"http://{text}"
@@ -52,6 +56,25 @@ def proxy_for(invitation: Invitation) -> URL | None:
     if proxy.scheme != "http" or not proxy.host:
         raise RefusalError(f"HTTPS_PROXY must be http://HOST:PORT; change it, or add {invitation.host} to NO_PROXY")
     return proxy
+
+
+def _for_all(proxies: Mapping[str, str]) -> str:
+    """Return ``ALL_PROXY`` if it names an HTTP proxy. One for SOCKS is usually meant for other programs."""
+    text = proxies.get("all", "")
+    return "" if text.startswith("socks") else text
+
+
+def _is_excepted(invitation: Invitation) -> bool:
+    """Return whether ``NO_PROXY`` names the host, its domain, or a range with its address."""
+    if urllib.request.proxy_bypass(invitation.address):
+        return True
+    for entry in urllib.request.getproxies().get("no", "").replace(",", " ").split():
+        if urllib.request.proxy_bypass_environment(invitation.address, {"no": entry}):  # type: ignore[attr-defined]
+            return True
+        with contextlib.suppress(ValueError):
+            if ipaddress.ip_address(invitation.host) in ipaddress.ip_network(entry.strip("[]"), strict=False):
+                return True
+    return False
 
 
 def _is_loopback(host: str) -> bool:
@@ -172,7 +195,7 @@ class Dialer:
         if isinstance(cause, socket.gaierror):
             return self.unreachable("the name is not known")
         if isinstance(cause, OSError) and cause.errno and not isinstance(cause, ssl.SSLError):
-            return self.unreachable(os.strerror(cause.errno).lower())
+            return self.unreachable(terminal.reason(cause))
         if isinstance(cause, asyncio.TimeoutError):
             return self.unreachable("no answer")
         return self.unreachable("the connection broke")

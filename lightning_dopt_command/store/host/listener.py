@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import resource
 import socket
 import ssl
 import time
@@ -18,6 +17,7 @@ from lightning_dopt_command.errors import as_refusal
 from lightning_dopt_command.store.host import wire
 from lightning_dopt_command.store.host.gate import CredentialGate
 from lightning_dopt_command.store.host.tls import Tls
+from lightning_dopt_command.system import limits
 
 T = TypeVar("T")
 
@@ -105,10 +105,8 @@ class Listener:
         self.connections: dict[asyncio.BaseProtocol, Connection] = {}
         """Oldest first."""
         self._handshakes: set[asyncio.Task[None]] = set()
-        self._most_admitted = ADMITTED
-        files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        if files != resource.RLIM_INFINITY:  # each may hold an object's file besides its socket
-            self._most_admitted = min(ADMITTED, max(64, (files - STRANGERS - 64) // 2))
+        # Each may hold an object's file besides its socket.
+        self._most_admitted = int(min(ADMITTED, max(64, (limits.open_files() - STRANGERS - 64) / 2)))
 
     async def accept(self, protocols: Callable[[], asyncio.Protocol]) -> None:
         """Accept connections until this is cancelled."""

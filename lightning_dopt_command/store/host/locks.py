@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import fcntl
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+
+from lightning_dopt_command.system import files
 
 PAUSE, OBJECTS = "pause.lock", "objects.lock"
 
@@ -31,7 +32,7 @@ def has_stopped(folder: Path) -> bool:
 
 def _is_locked(path: Path) -> bool:
     try:
-        with _locked(path, fcntl.LOCK_NB):
+        with _locked(path, waits=False):
             return False
     except OSError as error:
         return isinstance(error, BlockingIOError)
@@ -45,10 +46,11 @@ def paused(folder: Path) -> Iterator[None]:
 
 
 @contextmanager
-def _locked(path: Path, flags: int = 0) -> Iterator[None]:
-    with path.open("a") as file:
-        fcntl.flock(file, fcntl.LOCK_EX | flags)
+def _locked(path: Path, waits: bool = True) -> Iterator[None]:
+    with path.open("ab") as file:
+        if not files.lock(file.fileno(), waits):
+            raise BlockingIOError
         try:
             yield
         finally:
-            fcntl.flock(file, fcntl.LOCK_UN)  # a fork would keep the lock of a file that is only closed
+            files.unlock(file.fileno())

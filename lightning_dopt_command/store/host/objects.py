@@ -20,6 +20,8 @@ from lightning_dopt_command.store.host import wire
 from lightning_dopt_command.store.host.index import Change, Index, is_pushed
 from lightning_dopt_command.store.host.journal import ChangeJournal
 from lightning_dopt_command.store.log import ALIVE, RUN
+from lightning_dopt_command.system import held
+from lightning_dopt_command.system.files import to_disk
 
 OBJECTS, UPLOADS = "objects", "uploads"
 """Folders within the host's."""
@@ -39,7 +41,7 @@ def begin_history(root: Path) -> None:
 def finish_rewind(folder: Path) -> None:
     """Complete a rewind that was interrupted between its two renames."""
     if (folder / REWOUND).is_dir() and not (folder / OBJECTS).exists():
-        (folder / REWOUND).rename(folder / OBJECTS)
+        held.replace(folder / REWOUND, folder / OBJECTS)
 
 
 def runs_in(root: Path) -> list[Path]:
@@ -174,10 +176,10 @@ class Objects:
         path = self.root / key
         if not replace and (path.is_file() or self._is_packed(key)):
             return False
-        atomic.to_disk(file)
+        to_disk(file)
         with self._folders:
             path.parent.mkdir(parents=True, exist_ok=True)
-            os.replace(file, path)
+            held.replace(file, path)
         if _PASSING.isdisjoint(Path(key).parts):
             self._flush(Path(key).parent)
         return True
@@ -185,14 +187,14 @@ class Objects:
     def _flush(self, folder: Path) -> None:
         """Write the names in a folder to the disk, and the folder's own name unless that is there already."""
         with contextlib.suppress(OSError):  # some file systems cannot flush a folder
-            atomic.to_disk(self.root / folder)
+            to_disk(self.root / folder)
         if folder.parts and folder not in self._on_disk:
             self._flush(folder.parent)
             self._on_disk.add(folder)
 
     def _open(self, key: str, version: int) -> Opened | None:
         try:
-            file = (self.root / key).open("rb", buffering=0)
+            file = held.open_to_read(self.root / key)
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
             packed = packs.read(self.root / key)
             return None if packed is None else Opened(io.BytesIO(packed), len(packed), "packed", version)
@@ -218,7 +220,7 @@ class Objects:
     def _delete(self, keys: Collection[str], deleted: list[str]) -> None:
         for key in keys:
             if (self.root / key).is_file():
-                (self.root / key).unlink(missing_ok=True)
+                held.remove(self.root / key)
                 deleted.append(key)
         folders = {folder for key in deleted for folder in Path(key).parents if folder.parts}
         for folder in sorted(folders, reverse=True):  # inner ones first

@@ -19,6 +19,8 @@ from lightning_dopt_command.store import kept, log, packs, places, series, statu
 from lightning_dopt_command.store.client import Client, DamagedError
 from lightning_dopt_command.store.host import locks
 from lightning_dopt_command.store.host.objects import OBJECTS, REWOUND, begin_history
+from lightning_dopt_command.system import held
+from lightning_dopt_command.system.files import to_disk
 
 BEFORE = "before-rewind"
 _UP_TO_STEP = ("snapshots", "parts", log.STATES, log.STATE_PARTS, log.CALENDARS, log.EPOCHS)
@@ -46,9 +48,9 @@ async def rewind(typed: str, step: int, run: int | None = None) -> str:
         shutil.rmtree(folder / REWOUND, ignore_errors=True)
         await _build(client, folder / OBJECTS, folder / REWOUND, record)
         before = next(name for n in count(1) if not (folder / (name := f"{BEFORE}-{n}")).exists())
-        (folder / OBJECTS).rename(folder / before)
-        (folder / REWOUND).rename(folder / OBJECTS)
-        atomic.to_disk(folder)
+        held.replace(folder / OBJECTS, folder / before)
+        held.replace(folder / REWOUND, folder / OBJECTS)
+        to_disk(folder)
     return (
         f"the run is back at step {record.reached}; machines that are training start again from there\n"
         f"{Path(typed, before)} has the run as it was; `dopt export` reads it, and you can delete it"
@@ -103,7 +105,7 @@ async def _build(client: Client, old: Path, new: Path, record: log.Record) -> No
             atomic.write(target / key, await client.read_as_stored(key) or b"")
     begin_history(new)
     for inner, _, _ in os.walk(new):
-        atomic.to_disk(inner)
+        to_disk(inner)
 
 
 async def _stays(client: Client, key: str, record: log.Record) -> bool:
@@ -131,4 +133,4 @@ def _link(source: Path, target: Path) -> None:
         os.link(source, target)
     except OSError:  # the file system has no hard links
         shutil.copyfile(source, target)
-        atomic.to_disk(target)
+        to_disk(target)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import logging
 import os
 import socket
@@ -27,6 +26,7 @@ from lightning_dopt_command.store.host.listener import IDLE_SECONDS, Listener, l
 from lightning_dopt_command.store.host.objects import Objects
 from lightning_dopt_command.store.log import RUN, STOP
 from lightning_dopt_command.store.series import prefix
+from lightning_dopt_command.system import files, limits
 
 LOCK = "host.lock"
 CHORES_SECONDS = 1.0
@@ -87,13 +87,9 @@ class Host:
         """
         with contextlib.ExitStack() as stack:
             self.folder.mkdir(parents=True, exist_ok=True)
-            lock = stack.enter_context((self.folder / LOCK).open("w"))
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise as_refusal(
-                    OSError(f"another host serves {self.folder}; stop it, or use a different --dir")
-                ) from None
+            lock = stack.enter_context((self.folder / LOCK).open("ab"))
+            if not files.lock(lock.fileno()):
+                raise as_refusal(OSError(f"another host serves {self.folder}; stop it, or use a different --dir"))
             self._identity = identity = HostIdentity.of(self.folder)
             port = stack.enter_context(listen(self._bind, self.port))
             self.port = port.getsockname()[1]
@@ -138,7 +134,7 @@ class Host:
             # After a pause for `dopt rewind`, the host reads its folder again.
             while not self._is_ending:
                 with locks.serving(self.folder):
-                    asyncio.run(self._serve(port, identity, ready))
+                    limits.serve(self._serve(port, identity, ready))
         except Exception as error:
             if ready.done():
                 raise

@@ -63,7 +63,8 @@ class Upload:
         self._file.unlink(missing_ok=True)
 
     def _write(self, start: int, data: bytes) -> None:
-        with open(os.open(self._file, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+        self._file.touch()
+        with self._file.open("r+b") as file:
             file.seek(start)
             file.write(data)
 

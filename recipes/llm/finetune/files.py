@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from lightning_dopt.files import COMPRESSED, FileError, is_hidden, read_text, suffix, walk
+from lightning_dopt_command.system.files import in_order
 
 from ..._common.errors import InputError
 from ..._common.splits import names_of_splits, split_of_path
@@ -81,7 +82,7 @@ def visible(path: str, option: str) -> list[Path]:
             raise InputError(f"{option}={path}: no file matches this pattern")
     else:
         raise InputError(f"{option}={path}: no such file or folder")
-    found = sorted({file for file in found if not _NOTES.match(file.name)})
+    found = in_order({file for file in found if not _NOTES.match(file.name)})
     return _without_bookkeeping(without_outputs(found, root_of(path)))
 
 
@@ -120,7 +121,7 @@ def find(path: str, option: str) -> list[Path]:
             f"{option}={path}: the folder has no data file; supported formats: {_KNOWN}; "
             "for text files with other endings, pass a pattern such as '*.raw'"
         )
-    others = sorted(set(found) - set(files))
+    others = in_order(set(found) - set(files))
     if others:
         warnings.warn(
             f"{path}: {len(others)} file(s) of unknown format are left out: {listed(others, 3)}", stacklevel=1

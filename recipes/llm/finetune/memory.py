@@ -20,6 +20,7 @@ from lightning_dopt.engine.placement import device_memory
 from lightning_dopt.lightning import Callback, ModelParallelStrategy, pytorch  # type: ignore[attr-defined]
 from lightning_dopt.pretrained.layers import matrices
 from lightning_dopt.strategies import PipelineStrategy, ZerothOrderStrategy
+from lightning_dopt_command.system import limits
 from lightning_dopt_command.units import as_bytes
 
 from ..._common.errors import InputError
@@ -50,7 +51,7 @@ def free_bytes(device: torch.device, ranks: int = 1, swap: int = 0) -> float:
 
 def _room_in_cgroups() -> Iterator[int]:
     """Yield what the limits of a container, of SLURM or of systemd leave. Cached files do not count as used."""
-    lines = _OWN_CGROUPS.read_text().splitlines() if _OWN_CGROUPS.exists() else []
+    lines = _OWN_CGROUPS.read_text(encoding="utf-8").splitlines() if _OWN_CGROUPS.exists() else []
     files = {"": ("memory.max", "anon"), "memory": ("memory.limit_in_bytes", "total_rss")}  # versions 2 and 1
     for _, controller, path in (line.split(":", 2) for line in lines):
         if controller not in files:
@@ -59,8 +60,10 @@ def _room_in_cgroups() -> Iterator[int]:
         own = Path(path.lstrip("/"))
         for folder in (_CGROUPS / controller / group for group in (own, *own.parents)):
             with suppress(OSError, ValueError, KeyError):  # the file may be missing, or say "max"
-                counts = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
-                yield int((folder / limit).read_text()) - int(counts[used])
+                counts = dict(
+                    line.split() for line in (folder / "memory.stat").read_text(encoding="utf-8").splitlines()
+                )
+                yield int((folder / limit).read_text(encoding="utf-8")) - int(counts[used])
 
 
 def _room_in_ulimits() -> Iterator[int]:
@@ -77,7 +80,7 @@ def _free_with_swap(device: torch.device) -> float:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", RuntimeWarning)  # sandboxes lack statistics that are not needed here
-            return free_bytes(device, swap=psutil.swap_memory().free)
+            return free_bytes(device, swap=limits.swap()[0])
     except OSError:
         return math.inf
 

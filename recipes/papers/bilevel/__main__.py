@@ -269,7 +269,7 @@ def main(arguments: list[str] | None = None) -> list[Outcome]:
     folder: Any = given.out / given.task
     folder.mkdir(parents=True, exist_ok=True)
     numbers = folder / "results.json"
-    numbers.write_text(json.dumps([asdict(o) for o in outcomes], indent=1) + "\n")
+    numbers.write_text(json.dumps([asdict(o) for o in outcomes], indent=1) + "\n", encoding="utf-8")
     print(f"numbers: {os.path.relpath(numbers)}")
     try:
         print(f"drawn in {os.path.relpath(plot(outcomes, folder / 'communication.png'))}")

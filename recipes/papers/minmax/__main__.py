@@ -221,7 +221,7 @@ def main(arguments: list[str] | None = None) -> list[Outcome]:
     print(table(outcomes))
     given.out.mkdir(parents=True, exist_ok=True)
     numbers = given.out / "results.json"
-    numbers.write_text(json.dumps([asdict(o) for o in outcomes], indent=1) + "\n")
+    numbers.write_text(json.dumps([asdict(o) for o in outcomes], indent=1) + "\n", encoding="utf-8")
     print(f"numbers: {os.path.relpath(numbers)}")
     try:
         print(f"drawn in {os.path.relpath(plot(outcomes, given.out / 'distance.png'))}")

@@ -198,7 +198,7 @@ def run(given: argparse.Namespace, chosen: list[Method], data: ImageData) -> lis
     outcomes = compare(chosen, data, given.workers, given.steps, logs)
     print(table(outcomes))
     numbers = given.out / "results.json"
-    numbers.write_text(json.dumps([asdict(o) for o in outcomes], indent=1) + "\n")
+    numbers.write_text(json.dumps([asdict(o) for o in outcomes], indent=1) + "\n", encoding="utf-8")
     print(f"numbers: {os.path.relpath(numbers)}")
     try:
         print(f"drawn in {os.path.relpath(plot(outcomes, given.out / 'accuracy.png'))}")

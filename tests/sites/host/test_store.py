@@ -354,7 +354,7 @@ assert not {{"torch", "lightning", "numpy"}} & set(sys.modules)
 
 def test_an_object_flushes_its_own_name_and_those_of_new_folders_only(tmp_path, monkeypatch):
     held, flushed = objects.Objects(tmp_path), []
-    monkeypatch.setattr(objects.atomic, "to_disk", flushed.append)
+    monkeypatch.setattr(objects, "to_disk", flushed.append)
 
     async def folders(key):
         flushed.clear()

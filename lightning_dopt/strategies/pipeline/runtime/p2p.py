@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_dopt.comm import Ledger, SyncError
+from lightning_dopt.comm import Ledger, SyncError, single
 from lightning_dopt.comm.groups import connect, device_backend, new_group
 from lightning_dopt.comm.host import host_buffer, on_host, to_host
 from lightning_dopt.comm.point_to_point import no_answer
@@ -145,7 +145,7 @@ class ProcessP2P(P2P):
             raise RuntimeError("Pipeline: call torch.distributed.init_process_group first")
         if group is not None and dist.get_rank(group) < 0:
             raise RefusalError(f"Pipeline(group=...): rank {dist.get_rank()} is not in this group")
-        if "gloo" not in str(dist.get_backend(group)):
+        if "gloo" not in str(dist.get_backend(group)) and not single.is_active():
             raise RefusalError(
                 f"Pipeline(backend={dist.get_backend(group)!r}): needs 'gloo', or '{BOTH}' for torch's engine on GPUs"
             )

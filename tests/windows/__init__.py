@@ -1,0 +1,1 @@
+"""Windows, as far as Wine can show it."""

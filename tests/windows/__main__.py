@@ -1,0 +1,30 @@
+"""Run the cases of ``make test`` under Wine, from the wheel. The arguments are those of pytest."""
+
+import shutil
+import subprocess
+import sys
+
+from tests.windows import wine
+
+
+def main():
+    if reason := wine.missing():
+        sys.exit(f"python -m tests.windows: {reason}")
+    wine.set_up()
+    # Away from the sources, which would hide the wheel.
+    copy = wine.FOLDER / "checkout"
+    shutil.rmtree(copy, ignore_errors=True)
+    listed = subprocess.check_output(["git", "ls-files", "--cached", "--others", "--exclude-standard"], cwd=wine.ROOT)
+    for name in listed.decode().splitlines():
+        if not name.startswith("lightning_dopt") and (wine.ROOT / name).exists():
+            (copy / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(wine.ROOT / name, copy / name)
+    for name in ("lightning_dopt", "lightning_dopt_command"):
+        (copy / name).symlink_to(wine.WINDOWS / "Lib" / "site-packages" / name)
+    with wine.Sandbox() as sandbox:
+        pytest = sandbox.start([*wine.PYTHON, "-m", "pytest", *sys.argv[1:]], None, cwd=copy)
+        sys.exit(pytest.wait())
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,125 @@
+"""What the source must not leave to the system, and the rules of Windows as far as any system can try them."""
+
+import ast
+import os
+from pathlib import PurePosixPath, PureWindowsPath
+
+import pytest
+
+from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.strategies import SlowLinkStrategy
+from lightning_dopt.strategies.machine import script
+from lightning_dopt_command import main, system
+from lightning_dopt_command.system import files, held, terminal
+from tests.windows.wine import ROOT
+
+
+def lacks_encoding(node):
+    if not isinstance(node, ast.Call) or any(keyword.arg == "encoding" for keyword in node.keywords):
+        return False
+    if isinstance(node.func, ast.Name):
+        is_binary = any(isinstance(mode, ast.Constant) and "b" in str(mode.value) for mode in node.args[1:2])
+        return node.func.id == "open" and not is_binary
+    name = getattr(node.func, "attr", "")
+    if name == "open":
+        return [getattr(mode, "value", None) for mode in node.args] in (["r"], ["w"], ["a"], ["x"])
+    return (name, len(node.args)) in (("read_text", 0), ("write_text", 1))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("package", ["lightning_dopt", "lightning_dopt_command", "recipes"])
+def test_every_text_file_has_a_named_encoding(package):
+    found = [
+        f"{file.relative_to(ROOT)}:{node.lineno}"
+        for file in (ROOT / package).rglob("*.py")
+        if file.parent.name != "slow"  # only for Linux
+        for node in ast.walk(ast.parse(file.read_bytes()))
+        if lacks_encoding(node)
+    ]
+    assert not found
+
+
+def test_paths_of_windows_get_the_order_of_linux():
+    names = ["a/z.txt", "B.txt", "a b/x.txt", "a.txt", "a/B/c.txt", "Z/a.txt", "é.txt"]
+    on_linux = [str(path) for path in sorted(map(PurePosixPath, names))]
+    assert [path.as_posix() for path in sorted(map(PureWindowsPath, names))] != on_linux
+    assert [path.as_posix() for path in files.in_order(map(PureWindowsPath, names))] == on_linux
+
+
+@pytest.mark.parametrize("path", [r"C:\data\cats", "d:/data", r"\\server\share", r"..\data", "/data"])
+def test_a_path_of_any_system_is_no_hyperparameter(path):
+    assert script._is_path(path)
+
+
+@pytest.fixture
+def windows(monkeypatch):
+    monkeypatch.setattr(system, "IS_WINDOWS", True)
+    monkeypatch.setattr(system, "IS_LINUX", False)
+    monkeypatch.setattr(system, "CAN_FORK", False)
+    monkeypatch.setattr(system, "NAME", "Windows")
+
+
+@pytest.mark.parametrize(
+    ("word", "typed"),
+    [
+        (r"C:\runs\a.ckpt", r"C:\runs\a.ckpt"),
+        ("--model.lr=1e-3", "--model.lr=1e-3"),
+        ("my run", '"my run"'),
+        ("C:\\my runs\\", '"C:\\my runs\\\\"'),
+        ("a,b", '"a,b"'),
+        ("a&b", '"a&b"'),
+        ("-c.yaml", '"-c.yaml"'),
+        ("", '""'),
+    ],
+)
+def test_words_for_cmd_and_powershell(windows, word, typed):
+    assert terminal.quote(word) == typed
+
+
+@pytest.fixture
+def scanner(windows, monkeypatch):
+    """A list with the number of renames that still fail."""
+    left, replace = [0], os.replace
+
+    def refusing(source, target):
+        left[0] -= 1
+        if left[0] >= 0:
+            raise PermissionError(13, "Access is denied")
+        replace(source, target)
+
+    monkeypatch.setattr(os, "replace", refusing)
+    return left
+
+
+def save(path, content):
+    def write(part):
+        with open(part, "wb") as file:
+            file.write(content)
+
+    whole_files.replace(path, write)
+
+
+def test_a_save_outlasts_a_scanner(scanner, tmp_path):
+    scanner[0] = 3
+    save(tmp_path / "last.ckpt", b"new")
+    assert {file.name: file.read_bytes() for file in tmp_path.iterdir()} == {"last.ckpt": b"new"}
+
+
+def test_a_reader_that_stays_costs_neither_the_old_file_nor_the_new(scanner, tmp_path, monkeypatch):
+    save(tmp_path / "last.ckpt", b"old")
+    monkeypatch.setattr(held, "PATIENCE", 0.02)
+    scanner[0] = 10**9
+    with pytest.raises(OSError, match=r"another program holds .*last.ckpt open, so the new file is .*last.ckpt.new"):
+        save(tmp_path / "last.ckpt", b"new")
+    assert {file.name: file.read_bytes() for file in tmp_path.iterdir()} == {
+        "last.ckpt": b"old",
+        "last.ckpt.new": b"new",
+    }
+
+
+def test_what_needs_linux_is_refused_in_one_line(windows, capsys):
+    with pytest.raises(ValueError, match=r"^SlowLinkStrategy\(start_method='fork'\): Windows cannot fork; [^\n]*$"):
+        SlowLinkStrategy(start_method="fork")
+    with pytest.raises(SystemExit, match="2"):
+        main(["slow", "--", "true"])
+    assert capsys.readouterr().err.startswith("dopt slow: needs Linux, not Windows;")

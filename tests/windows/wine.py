@@ -1,0 +1,148 @@
+"""The Windows builds of Python, torch and this package's wheel, run by Debian's Wine on x86-64.
+
+Wine garbles an IPv6 form of the loopback address, which torch dials first. So all that may train starts in a :class:`Sandbox`.
+"""
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+FOLDER = Path(os.environ.get("DOPT_WINE", ROOT / ".venv-wine"))
+WINDOWS = FOLDER / "python"
+LOADER, SERVER = Path("/usr/lib/wine/wine64"), Path("/usr/lib/wine/wineserver64")
+PYTHON = [str(LOADER), str(WINDOWS / "python.exe")]
+DOPT = [str(LOADER), str(WINDOWS / "Scripts" / "dopt.exe")]
+VERSION = "3.11"
+
+_EXTRAS = ("recipes", "finetune", "report", "sites", "test")
+# NumPy calls functions that only Microsoft's runtime has. The others would open windows, or ask for downloads.
+_NATIVE = ("ucrtbase", "vcruntime140", "vcruntime140_1", "msvcp140", "msvcp140_atomic_wait")
+_DISABLED = ("mscoree", "mshtml", "winemenubuilder.exe", "winedbg.exe")
+
+
+def missing():
+    """Return what this machine lacks for Wine; ``None`` if nothing."""
+    if not LOADER.exists():
+        return "needs Debian's packages wine and wine64"
+    absent = [name for name in ("micromamba", "ld", "ip", "unshare", "nsenter") if shutil.which(name) is None]
+    return f"needs the program {absent[0]}" if absent else None
+
+
+def variables():
+    """Return the environment of a Windows process."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "DOPT_"))}
+    return inherited | {
+        "WINEPREFIX": str(FOLDER / "prefix"),
+        "WINELOADER": str(LOADER),
+        "WINEDEBUG": "-all",
+        "WINEPATH": ";".join(path(WINDOWS / name) for name in (".", "Scripts", "Library/bin")),
+        "WINEDLLOVERRIDES": f"{','.join(_NATIVE)}=n,b;{','.join(_DISABLED)}=d",
+        "KMP_AFFINITY": "disabled",  # Wine 8 cannot tell OpenMP about NUMA nodes
+        "OMP_NUM_THREADS": "1",
+    }
+
+
+def path(file):
+    """Return the name by which Windows knows a file of this machine."""
+    return "Z:" + os.path.abspath(file).replace("/", "\\")
+
+
+class Sandbox:
+    """A network namespace with loopback only. Wine's server, which makes all sockets of Windows, runs there too."""
+
+    def __enter__(self):
+        subprocess.run([SERVER, "--wait"], env=variables(), check=True)
+        holding = "ip link set lo up && echo ready && exec cat"
+        as_root = [] if os.geteuid() == 0 else ["--map-root-user"]
+        self._holder = subprocess.Popen(
+            ["unshare", *as_root, "--net", "sh", "-c", holding], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
+        if not self._holder.stdout.readline():
+            raise OSError("cannot create a network namespace")
+        self.enter = ["nsenter", f"--target={self._holder.pid}", "--net"]
+        if as_root:
+            self.enter += ["--user", "--preserve-credentials"]
+        subprocess.run([*self.enter, SERVER, "--persistent"], env=variables(), check=True)
+        return self
+
+    def __exit__(self, *_):
+        """End the Windows processes of this folder, and no others."""
+        subprocess.run([SERVER, "--kill"], env=variables(), check=False)
+        self._holder.communicate()
+
+    def start(self, command, log, env=None, **options):
+        """Start a command whose output goes to a file, or to ours. Windows' Python needs pipes for that."""
+        options.setdefault("stdin", subprocess.PIPE)
+        words = [*self.enter, *map(str, command)]
+        process = subprocess.Popen(
+            words, env=variables() | (env or {}), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, **options
+        )
+        with contextlib.nullcontext() if log is None else open(log, "wb") as file:
+            process.copier = subprocess.Popen(["cat"], stdin=process.stdout, stdout=file)
+        process.stdout.close()
+        return process
+
+    def check(self, command, **options):
+        if self.start(command, None, **options).wait():
+            raise OSError(f"{' '.join(map(str, command))} has failed")
+
+
+def set_up():
+    """Install what is missing, and the wheel of the present sources."""
+    done = FOLDER / "constraints.txt"
+    pins = (ROOT / "constraints.txt").read_bytes()
+    if not (done.exists() and done.read_bytes() == pins):
+        shutil.rmtree(FOLDER, ignore_errors=True)
+        _install_python()
+        _install_libraries()
+        (FOLDER / "prefix").mkdir()
+        with Sandbox() as sandbox:
+            sandbox.check([LOADER, "wineboot", "--init"])
+            sandbox.check([LOADER, "winecfg", "-v", "win10"])
+        done.write_bytes(pins)
+    _install_wheel()
+
+
+def _install_python():
+    with tempfile.TemporaryDirectory() as cache:
+        words = ["create", "--yes", "--quiet", "--root-prefix", cache, "--prefix", WINDOWS, "--platform", "win-64"]
+        words += ["--override-channels", "--channel", "conda-forge", "--always-copy", f"python={VERSION}"]
+        subprocess.run(["micromamba", *words], check=True)
+    # Packages without a platform land in Linux's folders, and Wine cannot tell lib from Lib.
+    for name in ("lib", "bin"):
+        shutil.rmtree(WINDOWS / name, ignore_errors=True)
+
+    # Libraries in Rust get random bytes from ProcessPrng, which Wine 8 lacks. An older function does the same.
+    exports = FOLDER / "random.def"
+    exports.write_text("LIBRARY bcryptprimitives.dll\nEXPORTS\nProcessPrng=advapi32.SystemFunction036\n")
+    library = WINDOWS / "bcryptprimitives.dll"
+    subprocess.run(["ld", "-m", "i386pep", "--shared", "--entry=0", f"--output={library}", exports], check=True)
+
+
+def _install_libraries():
+    """Unlike pip, uv evaluates the markers of requirements for another system."""
+    pins = ["--constraint", ROOT / "constraints.txt"]
+    subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", *pins, "uv"], check=True)
+    words = ["--python-platform", "x86_64-pc-windows-msvc", "--python-version", VERSION, "--only-binary", ":all:"]
+    words += ["--target", WINDOWS / "Lib" / "site-packages", *pins, "--requirements", ROOT / "pyproject.toml"]
+    words += [f"--extra={name}" for name in _EXTRAS]
+    subprocess.run([sys.executable, "-m", "uv", "pip", "install", "--quiet", *words, "pip"], check=True)
+
+
+def _install_wheel():
+    """Windows' own pip writes ``dopt.exe``. The build takes a copy, since others may build in the repository meanwhile."""
+    with tempfile.TemporaryDirectory() as folder, Sandbox() as sandbox:
+        sources = Path(folder, "sources")
+        for name in ("lightning_dopt", "lightning_dopt_command", "recipes"):
+            shutil.copytree(ROOT / name, sources / name, ignore=shutil.ignore_patterns("__pycache__"))
+        for name in ("pyproject.toml", "README.md", "LICENSE"):
+            shutil.copy(ROOT / name, sources)
+        subprocess.run([sys.executable, "-m", "uv", "build", "--quiet", "--wheel", "-o", folder, sources], check=True)
+        (wheel,) = Path(folder).glob("*.whl")
+        words = ["--quiet", "--no-index", "--no-deps", "--no-compile", "--force-reinstall", path(wheel)]
+        sandbox.check([*PYTHON, "-m", "pip", "--disable-pip-version-check", "install", *words], cwd=folder)
