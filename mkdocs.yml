@@ -133,6 +133,7 @@ nav:
       - Questions people ask: questions.md
       - Hosted runs:
           - Host and join a run: guides/host_and_join.md
+          - More than two machines: guides/many_machines.md
           - Connecting machines: guides/connecting.md
           - Use a rented machine: guides/rented_machine.md
           - Keep a run for days: guides/long_runs.md
@@ -214,6 +215,7 @@ nav:
           - Slow links: measurements/slow_links.md
           - Long rounds and different data: measurements/long_rounds.md
           - Hosted runs: measurements/hosted.md
+          - Many machines: measurements/many_machines.md
           - Fixed ranks through a host: measurements/relay.md
           - Large models on a home link: measurements/large_models.md
           - TRL behind a slow link: measurements/other_loops.md
@@ -256,6 +258,7 @@ nav:
           - Options and Trainer features: reference/trainer.md
           - Other loops: reference/other_loops.md
           - GPUs: reference/gpus.md
+          - Linux, Windows and macOS: reference/systems.md
           - Check your GPU: notebooks/gpu_check.ipynb
           - The planner: reference/planner.md
           - Privacy: reference/privacy.md

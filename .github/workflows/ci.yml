@@ -42,3 +42,23 @@ jobs:
           echo "DOPT_WEED=$RUNNER_TEMP/weed/bin/weed" >> "$GITHUB_ENV"
       - name: Run as root, which some tests need for their network namespaces
         run: sudo --preserve-env env "PATH=$PATH" .ci/run ${{ matrix.targets }}
+
+  systems:
+    name: ${{ matrix.system }}
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [windows-2022, macos-14]
+    env:
+      OMP_NUM_THREADS: "1"
+    steps:
+      - name: Keep the bytes of frozen files
+        run: git config --global core.autocrlf false
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: python -m pip install -c constraints.txt -e ".[recipes,finetune,report,sites,test]"
+      - run: python -m pytest -q -ra -n 3 --dist loadfile -m "(not slow or smoke) and not pretrained"

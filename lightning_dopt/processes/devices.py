@@ -16,7 +16,7 @@ _WITHOUT_BACKEND = ("mps", "xla", "meta")
 
 
 def refuse_devices(owner: str, devices: Sequence[torch.device] | None, can_be_single: bool = True) -> None:
-    """Refuse devices for which ``torch.distributed`` has no backend. A machine of a run needs none for one device of MPS.
+    """Refuse devices for which ``torch.distributed`` has no backend. Some strategies need none for one device of MPS.
 
     Raises:
         ValueError: one of ``devices`` is such a device.
@@ -24,10 +24,10 @@ def refuse_devices(owner: str, devices: Sequence[torch.device] | None, can_be_si
     for device in devices or ():
         is_single_mps = device.type == "mps" and len(devices or ()) == 1
         if device.type in _WITHOUT_BACKEND and not (is_single_mps and can_be_single):
-            hosted = "`slow_link` under `dopt host` or `dopt join`, or " if is_single_mps else ""
+            other = "strategy='slow_link' or " if is_single_mps else ""
             raise RefusalError(
                 f"{owner}: needs accelerator='cpu' or 'gpu' (CUDA), not {device.type!r}; torch.distributed cannot send from "
-                f"{device.type.upper()}, so use {hosted}Trainer(accelerator='cpu')"
+                f"{device.type.upper()}, so use {other}Trainer(accelerator='cpu')"
             )
 
 

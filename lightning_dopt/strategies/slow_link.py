@@ -62,6 +62,7 @@ class SlowLinkStrategy(ReplicaStrategy):
     """
 
     _popped_options = ("outer_lr", "outer_momentum")
+    _can_be_single = True
 
     @classmethod
     @override
@@ -89,6 +90,7 @@ class SlowLinkStrategy(ReplicaStrategy):
         offload: Offload = "auto",
         **options: Any,
     ) -> None:
+        _private.let_take_mps(SlowLinkStrategy)
         outer_lr = options.pop("outer_lr", _ABSENT)
         outer_momentum = options.pop("outer_momentum", _ABSENT)
         self._rounds_within = partial(

@@ -375,3 +375,11 @@ def test_the_name_of_a_strategy_needs_no_import_and_another_sitecustomize_still_
     host = machines.host(*python(script), variables={"PYTHONPATH": f"{tmp_path / 'own'}:{ROOT}"})
     assert host.status(280) == 0, host.said
     assert "SiteStrategy True kept" in host.said
+
+
+@pytest.mark.slow
+def test_names_that_differ_only_in_case_are_one_name(machines):
+    machines.host("--name", "lab", *python("join(); until('never')"))
+    guest = machines.join("a/invitation", "--name", "Lab", *python("join()"))
+    assert guest.status() == 2
+    assert "--name Lab: another machine of the run has this name" in guest.said

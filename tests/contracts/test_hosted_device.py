@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import sys
 from functools import partial
@@ -248,3 +249,46 @@ def short_of_memory(place):
 def test_the_state_stays_on_the_host_if_training_leaves_no_room(device):
     (lines,) = device.run(short_of_memory, 1, DEVICE)
     assert any("in host memory, since training takes" in line for line in lines)
+
+
+# ---------------------------------------------------------------------- MPS
+
+
+def under_rules_of_mps(_, folder):
+    del os.environ["LOCAL_RANK"]  # each machine is a job of its own
+
+    def script(machine):
+        if machine.number:
+            importlib.import_module("tests.support.pretended_gpu.mps").follow_rules()
+            with pytest.raises(TypeError, match="MPS has no float64"):
+                torch.ones(2, device=DEVICE).double()
+        seed_everything(0, verbose=False)
+        module = Classifier()
+        accelerator = DEVICE if machine.number else "cpu"
+        fit = machine.trainer(
+            [ModelCheckpoint("saved"), Progress()], accelerator=accelerator, max_steps=40, enable_progress_bar=True
+        )
+        fit.fit(module, loader(20), loader(1, seed=1))
+        return {name: value.cpu() for name, value in module.state_dict().items()}
+
+    return [(outcome.result, findings(outcome)) for outcome in hosted(script, folder)]
+
+
+def test_a_machine_with_the_rules_of_mps_trains_with_a_cpu(device, tmp_path):
+    (((on_cpu, _), (on_mps, found)),) = device.run(under_rules_of_mps, 1, DEVICE, tmp_path)
+    torch.testing.assert_close(on_mps, on_cpu, rtol=0, atol=0)
+    assert "state" not in found
+
+
+def alone_under_rules_of_mps(place, task):
+    importlib.import_module("tests.support.pretended_gpu.mps").follow_rules()
+    made = task(place)
+    trainer = place.trainer("slow_link", max_steps=20, callbacks=[Progress()], enable_progress_bar=True)
+    trainer.fit(made.module, **made.fit)
+    return trainer.global_step
+
+
+@pytest.mark.parametrize("task", [tasks.vision, tasks.llm])
+def test_a_recipe_trains_alone_with_the_rules_of_mps(device, task):
+    pytest.importorskip("transformers")
+    assert device.run(alone_under_rules_of_mps, 1, DEVICE, task) == [20]

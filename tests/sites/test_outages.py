@@ -16,6 +16,7 @@ from lightning_dopt.sites import joining, snapshots, trees
 from lightning_dopt.sites.layout import check_plan
 from lightning_dopt.sites.model import model_in
 from lightning_dopt.sites.options import SiteOptions
+from lightning_dopt.sites.site import Site
 from lightning_dopt.sites.stored_plan import stored_plan
 from lightning_dopt_command.store import stopping
 from lightning_dopt_command.store.client import Client, now
@@ -23,7 +24,8 @@ from lightning_dopt_command.store.log import open_run
 from lightning_dopt_command.store.stores import FolderStore, RefusedError
 from tests.support.full import strided
 from tests.support.site_rounds import PLANS
-from tests.support.virtual_sites import Run, start, until_killed
+from tests.support.virtual_host import HostLink, have_one_model, hosted_run
+from tests.support.virtual_sites import Run, Tensors, descend, start, until_killed
 from tests.support.virtual_store import VirtualStore, run_virtually
 
 DILOCO = PLANS["diloco"]
@@ -294,3 +296,41 @@ def test_a_slow_first_snapshot_shows_progress_and_no_other_site_uploads_one(monk
     assert len(run.bucket.keys(f"snapshots/{0:010}")) == 1
     assert not any(key.startswith(f"parts/{0:010}/1-") for key in run.bucket.objects)
     assert any(line.startswith("machine a: uploads snapshots/") and "min left" in line for line in run.said)
+
+
+@pytest.mark.slow
+def test_a_laptop_that_sleeps_within_a_step_returns_as_after_any_outage():
+    """On Windows the clock runs on, so that step seems to take minutes."""
+    run = hosted_run(plans.slow_link(), 300)
+    outages = []
+
+    async def laptop():
+        await asyncio.sleep(0.01)
+        site = Site(
+            await run.enter(1, HostLink(run.bucket, outages=outages)), run.layout, Tensors(run.tensors()), run.steps
+        )
+        await site.join()
+        while not site.ended:
+            site.skip()
+            seconds = 180.0 if site.step >= 40 and not outages else 1.0
+            if seconds > 1:
+                outages.append((now(), now() + seconds + 5))
+            await asyncio.sleep(seconds)
+            descend(1, site.weights.tensors, site.step + 1)
+            site.stepped(seconds)
+            site.trained(4)
+            if site.due:
+                await site.sync()
+        await site.finish()
+        site.close()
+        return site
+
+    async def story():
+        return await asyncio.gather(run.site(0, HostLink(run.bucket)), laptop())
+
+    sites = run_virtually(story())
+    back = next(record for record in run.records if record["step"] > 100 and len(record["counted"]) == 2)
+    assert back["step"] < 260
+    assert run.records[-3]["setting"]["turn"] == run.records[3]["setting"]["turn"]
+    assert not [line for line in run.warnings if "slow" in line]
+    assert have_one_model(run, sites)

@@ -149,3 +149,19 @@ def test_the_launcher_learns_how_a_fit_has_ended(tmp_path, step, error, stage):
     hosted(training(fails_at=step, error=error), tmp_path, machines=1, check=False)
     progress = CommandProgress.read(tmp_path / "machine0" / "dopt_run")
     assert (progress.fits, progress.stage) == (1, stage)
+
+
+def test_a_save_that_fails_once_does_not_end_the_saves(tmp_path, monkeypatch, every_step):
+    replace, refused = os.replace, tmp_path / "refused"
+
+    def refusing_once(source, target):
+        if str(target).endswith(".ckpt") and not refused.exists():
+            refused.touch()
+            raise PermissionError(13, "Access is denied")
+        replace(source, target)
+
+    monkeypatch.setattr(os, "replace", refusing_once)
+    (restarted,) = hosted(training(), tmp_path, machines=1, crash_at=13)
+    (steps,), batches = restarted.result
+    assert refused.exists()
+    assert steps == batches == 13 + len(restarted.batches)

@@ -20,7 +20,7 @@ def main():
             (copy / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(wine.ROOT / name, copy / name)
     for name in ("lightning_dopt", "lightning_dopt_command"):
-        (copy / name).symlink_to(wine.WINDOWS / "Lib" / "site-packages" / name)
+        (copy / name).symlink_to(wine.PACKAGES / name)
     with wine.Sandbox() as sandbox:
         pytest = sandbox.start([*wine.PYTHON, "-m", "pytest", *sys.argv[1:]], None, cwd=copy)
         sys.exit(pytest.wait())

@@ -43,7 +43,7 @@ class Model(LightningModule):
     def on_train_batch_end(self, *_):
         with open("steps", "a") as file:
             print(self.global_step, os.getpid(), torch.distributed.get_backend(), file=file)
-        if Path("crash").exists() and Path("dopt_run/restart/checkpoint").exists():
+        if Path("crash").exists() and Path("dopt_run/restart/checkpoint/about.json").exists():
             Path("crash").unlink()
             os._exit(9)
         # Let the test act before the run is over.

@@ -14,6 +14,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 FOLDER = Path(os.environ.get("DOPT_WINE", ROOT / ".venv-wine"))
 WINDOWS = FOLDER / "python"
+PACKAGES = WINDOWS / "Lib" / "site-packages"
 LOADER, SERVER = Path("/usr/lib/wine/wine64"), Path("/usr/lib/wine/wineserver64")
 PYTHON = [str(LOADER), str(WINDOWS / "python.exe")]
 DOPT = [str(LOADER), str(WINDOWS / "Scripts" / "dopt.exe")]
@@ -23,13 +24,14 @@ _EXTRAS = ("recipes", "finetune", "report", "sites", "test")
 # NumPy calls functions that only Microsoft's runtime has. The others would open windows, or ask for downloads.
 _NATIVE = ("ucrtbase", "vcruntime140", "vcruntime140_1", "msvcp140", "msvcp140_atomic_wait")
 _DISABLED = ("mscoree", "mshtml", "winemenubuilder.exe", "winedbg.exe")
+_DISABLED += ("mountmgr.sys",)  # each look at a file would wait for it
 
 
 def missing():
     """Return what this machine lacks for Wine; ``None`` if nothing."""
     if not LOADER.exists():
         return "needs Debian's packages wine and wine64"
-    absent = [name for name in ("micromamba", "ld", "ip", "unshare", "nsenter") if shutil.which(name) is None]
+    absent = [name for name in ("micromamba", "ld", "ip", "unshare", "nsenter", "chrt") if shutil.which(name) is None]
     return f"needs the program {absent[0]}" if absent else None
 
 
@@ -64,7 +66,8 @@ class Sandbox:
         )
         if not self._holder.stdout.readline():
             raise OSError("cannot create a network namespace")
-        self.enter = ["nsenter", f"--target={self._holder.pid}", "--net"]
+        # Under the suite's policy for batch jobs, each call to Wine's server would wait for a time slice.
+        self.enter = ["chrt", "--other", "0", "nsenter", f"--target={self._holder.pid}", "--net"]
         if as_root:
             self.enter += ["--user", "--preserve-credentials"]
         subprocess.run([*self.enter, SERVER, "--persistent"], env=variables(), check=True)
@@ -129,14 +132,14 @@ def _install_libraries():
     pins = ["--constraint", ROOT / "constraints.txt"]
     subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", *pins, "uv"], check=True)
     words = ["--python-platform", "x86_64-pc-windows-msvc", "--python-version", VERSION, "--only-binary", ":all:"]
-    words += ["--target", WINDOWS / "Lib" / "site-packages", *pins, "--requirements", ROOT / "pyproject.toml"]
+    words += ["--target", PACKAGES, *pins, "--requirements", ROOT / "pyproject.toml"]
     words += [f"--extra={name}" for name in _EXTRAS]
     subprocess.run([sys.executable, "-m", "uv", "pip", "install", "--quiet", *words, "pip"], check=True)
 
 
 def _install_wheel():
-    """Windows' own pip writes ``dopt.exe``. The build takes a copy, since others may build in the repository meanwhile."""
-    with tempfile.TemporaryDirectory() as folder, Sandbox() as sandbox:
+    """The build takes a copy, since others may build in the repository meanwhile."""
+    with tempfile.TemporaryDirectory() as folder:
         sources = Path(folder, "sources")
         for name in ("lightning_dopt", "lightning_dopt_command", "recipes"):
             shutil.copytree(ROOT / name, sources / name, ignore=shutil.ignore_patterns("__pycache__"))
@@ -144,5 +147,11 @@ def _install_wheel():
             shutil.copy(ROOT / name, sources)
         subprocess.run([sys.executable, "-m", "uv", "build", "--quiet", "--wheel", "-o", folder, sources], check=True)
         (wheel,) = Path(folder).glob("*.whl")
-        words = ["--quiet", "--no-index", "--no-deps", "--no-compile", "--force-reinstall", path(wheel)]
-        sandbox.check([*PYTHON, "-m", "pip", "--disable-pip-version-check", "install", *words], cwd=folder)
+        # Only Windows' own pip writes dopt.exe, and it takes long.
+        if not Path(DOPT[-1]).exists():
+            with Sandbox() as sandbox:
+                words = ["--disable-pip-version-check", "install", "--quiet", "--no-index", "--no-deps", "--no-compile"]
+                sandbox.check([*PYTHON, "-m", "pip", *words, path(wheel)], cwd=folder)
+        for name in ("lightning_dopt", "lightning_dopt_command"):
+            shutil.rmtree(PACKAGES / name)
+        shutil.unpack_archive(wheel, PACKAGES, "zip")

@@ -17,7 +17,8 @@ from lightning_dopt.errors import as_refusal
 from lightning_dopt_command.hosted import joining
 from lightning_dopt_command.store import places
 from lightning_dopt_command.store.host import index, journal, objects, wire
-from lightning_dopt_command.store.host.invitation import VARIABLE
+from lightning_dopt_command.store.host.dialer import proxy_for
+from lightning_dopt_command.store.host.invitation import VARIABLE, Invitation
 from lightning_dopt_command.store.host.link import ClientLink
 from lightning_dopt_command.store.host.server import Host
 from lightning_dopt_command.store.host.store import HostStore
@@ -372,3 +373,24 @@ def test_an_object_flushes_its_own_name_and_those_of_new_folders_only(tmp_path, 
         assert await folders("alive/a.1") == []
 
     asyncio.run(story())
+
+
+@pytest.mark.parametrize(
+    ("host", "variables", "has_proxy"),
+    [
+        ("192.0.2.5", {"NO_PROXY": "example.org, 192.0.2.0/24"}, False),
+        ("192.0.2.5", {"no_proxy": "example.org 192.0.2.5"}, False),
+        ("192.0.2.5", {"NO_PROXY": "192.0.3.0/24,2001:db8::/32"}, True),
+        ("2001:db8::5", {"NO_PROXY": "10.0.0.0/8,2001:db8::/32"}, False),
+        ("gpu.example.org", {"NO_PROXY": "192.0.2.0/24,.example.org"}, False),
+        ("gpu.example.org", {"NO_PROXY": "ample.org"}, True),
+        ("192.0.2.5", {"NO_PROXY": "*"}, False),
+        ("192.0.2.5", {"HTTPS_PROXY": "", "ALL_PROXY": "127.0.0.1:9"}, True),
+    ],
+)
+def test_the_variables_of_proxies_mean_what_they_mean_to_curl(host, variables, has_proxy, monkeypatch):
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    for name, value in ({"HTTPS_PROXY": "http://127.0.0.1:9"} | variables).items():
+        monkeypatch.setenv(name, value)
+    assert (proxy_for(Invitation(host, 29600, bytes(32), bytes(16))) is not None) == has_proxy
