@@ -137,7 +137,7 @@ class Machine:
 
     def launcher(self):
         """Return the interpreter that ``dopt.exe`` has started."""
-        (found,) = (each for each in self.processes("dopt.exe") if "python" in each.cmdline()[0])
+        (found,) = (each for each in self.processes("dopt.exe") if "python.exe" in " ".join(each.cmdline()))
         return found
 
 
