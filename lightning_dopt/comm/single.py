@@ -41,7 +41,7 @@ def _store() -> Any:
     # Windows has no store in memory.
     folder = tempfile.mkdtemp(prefix="dopt-")
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    return dist.FileStore(os.path.join(folder, "store"), 1)
+    return dist.FileStore(os.path.join(folder, "store"), 1)  # type: ignore[attr-defined]
 
 
 def _flat(tensors: Tensors) -> list[Tensor]:
@@ -54,7 +54,11 @@ def _done(result: Tensors) -> Any:
     return torch._C._distributed_c10d._create_work_from_future(future)
 
 
-class _SingleGroup(dist.ProcessGroup):
+_Group: Any = dist.ProcessGroup
+"""The signatures of its methods differ between versions of torch."""
+
+
+class _SingleGroup(_Group):
     """Each collective of one rank keeps its tensors, or copies its inputs to its outputs. The names are torch's."""
 
     _name = ""

@@ -392,8 +392,8 @@ def norm_of(values: Tensor) -> float:
 def _norms_of_parts(values: Tensor) -> list[float]:
     """Return the norms of parts, in float64 on the host. A device, which may lack that type, is waited for once."""
     if values.is_cpu:
-        return [float(torch.linalg.vector_norm(part, dtype=torch.float64)) for part in values.split(1 << 18)]
-    return torch.stack([torch.linalg.vector_norm(part) for part in values.split(1 << 22)]).tolist()
+        return [float(torch.linalg.vector_norm(part, dtype=torch.float64)) for part in torch.split(values, 1 << 18)]
+    return torch.stack([torch.linalg.vector_norm(part) for part in torch.split(values, 1 << 22)]).tolist()
 
 
 def with_sizes(offer: Offer, anchors: Mapping[FlatFragment, Anchor], live: Mapping[FlatFragment, Tensor]) -> Offer:

@@ -8,6 +8,7 @@ import stat
 import sys
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path, PurePath
 from typing import TypeVar
 
@@ -44,20 +45,19 @@ def lock(descriptor: int, waits: bool = False) -> bool:
 
     The package ``filelock`` would not do: a launcher hands its lock on to the process that cleans up after it.
     """
-    if sys.platform != "win32":
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
-        except BlockingIOError:
-            return False
-        return True
-    while True:
-        try:
-            msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
-            return True
-        except PermissionError:
+    if sys.platform == "win32":
+        while True:
+            with suppress(PermissionError):
+                msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+                return True
             if not waits:
                 return False
-        time.sleep(0.02)
+            time.sleep(0.02)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
+    except BlockingIOError:
+        return False
+    return True
 
 
 def unlock(descriptor: int) -> None:

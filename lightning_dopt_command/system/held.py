@@ -63,9 +63,9 @@ def _patiently(action: Callable[[], object]) -> None:
 
 def open_to_read(path: Name) -> io.FileIO:
     """Open a file so that it can be deleted meanwhile."""
-    if sys.platform != "win32":
-        return io.FileIO(path)
-    if os.path.isdir(path):
+    if sys.platform == "win32" and not os.path.isdir(path):
+        handle = _winapi.CreateFile(os.fspath(path), _winapi.GENERIC_READ, _SHARE_ALL, 0, _winapi.OPEN_EXISTING, 0, 0)
+        return io.FileIO(msvcrt.open_osfhandle(handle, os.O_RDONLY | os.O_NOINHERIT))
+    if os.path.isdir(path):  # which Windows reports as a lack of rights
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
-    handle = _winapi.CreateFile(os.fspath(path), _winapi.GENERIC_READ, _SHARE_ALL, 0, _winapi.OPEN_EXISTING, 0, 0)
-    return io.FileIO(msvcrt.open_osfhandle(handle, os.O_RDONLY | os.O_NOINHERIT))
+    return io.FileIO(path)

@@ -51,16 +51,15 @@ def has_escapes(stream: TextIO) -> bool:
     """Return whether a stream is a terminal that follows escape sequences. A console of Windows is asked to."""
     if not stream.isatty() or os.environ.get("TERM") == "dumb":
         return False
-    if sys.platform != "win32":
-        return True
-    try:
-        handle = ctypes.c_void_p(msvcrt.get_osfhandle(stream.fileno()))
-    except OSError:
-        return False
-    kernel, mode = ctypes.WinDLL("kernel32"), ctypes.c_uint32()
-    return bool(
-        kernel.GetConsoleMode(handle, ctypes.byref(mode)) and kernel.SetConsoleMode(handle, mode.value | _ESCAPES)
-    )
+    if sys.platform == "win32":
+        try:
+            handle = ctypes.c_void_p(msvcrt.get_osfhandle(stream.fileno()))
+        except OSError:
+            return False
+        kernel, mode = ctypes.WinDLL("kernel32"), ctypes.c_uint32()
+        is_console = kernel.GetConsoleMode(handle, ctypes.byref(mode))
+        return bool(is_console and kernel.SetConsoleMode(handle, mode.value | _ESCAPES))
+    return True
 
 
 def reason(error: OSError) -> str:

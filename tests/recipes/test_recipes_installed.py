@@ -124,8 +124,11 @@ def test_a_comparison_names_its_missing_extra(
 def test_a_copy_overwrites_nothing_unless_forced(empty: Path, capsys: pytest.CaptureFixture[str]) -> None:
     main(["recipes", "copy", "llm/diloco"])
     main(["recipes", "copy", "llm/diloco"])  # the same content
-    assert "would overwrite diloco.yaml" in refusal(capsys, "recipes", "copy", "vision/diloco")
-    assert Path("diloco.yaml").read_text() == (ROOT / "recipes/llm/diloco.yaml").read_text()
+    edited = Path("diloco.yaml").read_text() + "seed_everything: 7\n"
+    Path("diloco.yaml").write_text(edited)
+    assert "would overwrite diloco.yaml" in refusal(capsys, "recipes", "copy", "llm/diloco")
+    main(["recipes", "copy", "vision/diloco"])  # under another name
+    assert Path("diloco.yaml").read_text() == edited
     main(["recipes", "copy", "vision/diloco", "--force"])
     assert Path("diloco.yaml").read_text() == (ROOT / "recipes/vision/diloco.yaml").read_text()
 

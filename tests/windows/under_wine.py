@@ -14,6 +14,7 @@ import torch
 from safetensors.torch import load_file
 
 from tests.support import pages, tools
+from tests.support.status import samples_of
 from tests.windows import wine
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -189,10 +190,12 @@ def test_windows_hosts_through_ctrl_c_and_a_killed_launcher(machines):
     while windows.processes("python"):
         time.sleep(0.1)
 
-    windows.train("host", *LOCAL, "--name", "pc")
+    stopped_at = len(windows.steps)
+    windows.train("host", *LOCAL)
+    windows.until(lambda: len(windows.steps) > stopped_at)
     linux.train("join", windows.invitation())
     linux.until(lambda: len(linux.steps) > 8)
-    assert re.search(r"\bpc\b", windows.run("status", "dopt_run"))
+    assert len(samples_of(windows.run("status", "dopt_run"))) == 2
     for machine in machines:
         (machine.folder / "hold").unlink()
     weights = windows.succeeds()
