@@ -11,7 +11,6 @@ from difflib import get_close_matches
 from importlib import import_module
 from importlib.util import find_spec
 
-from lightning_dopt_command import system
 from lightning_dopt_command.errors import BadInputError, RefusalError
 from lightning_dopt_command.names import COMMANDS, LIGHTNING
 from lightning_dopt_command.system import terminal
@@ -122,8 +121,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if words and words[0] in _TAKE_INVITATIONS:
             words = arguments = _with_whole_invitation(words)
         text = answer(words)
-        if words[0] == "slow" and not system.IS_LINUX:
-            raise BadInputError(f"needs Linux, not {system.NAME}; `dopt simulate` forecasts a slow link on any system")
         if words[0] == "slow":
             from lightning_dopt_command import slow
 

@@ -53,6 +53,7 @@ jobs:
         system: [windows-2022, macos-14]
     env:
       OMP_NUM_THREADS: "1"
+      PYTHONUTF8: "1"
     steps:
       - name: Keep the bytes of frozen files
         run: git config --global core.autocrlf false

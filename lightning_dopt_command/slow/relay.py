@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import select
 import socket
@@ -26,6 +25,8 @@ _VIRTIO, _IP_AND_TCP, _ETHERNET = 10, 40, 14
 
 def open_device(name: str, trains: bool) -> int:
     """Create a tun device in this network namespace. With ``trains``, many packets cross it in one read or write."""
+    import fcntl  # here, so that every system can print the help
+
     try:
         device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
         fcntl.ioctl(device, _SET_INTERFACE, struct.pack("16sH22x", name.encode(), _TUN_WITH_VIRTIO_HEADER))

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from lightning_dopt_command import system
 from lightning_dopt_command.slow import kernel
 from lightning_dopt_command.slow.kernel import SetupError
 from lightning_dopt_command.slow.output import say
@@ -27,6 +28,9 @@ def run(job: Callable[[list[int]], int]) -> int:
 
     The job gets a list to which SIGTERM, Ctrl-C and a hang-up of the calling process are appended as they arrive.
     """
+    if not system.IS_LINUX:
+        say(f"needs Linux, not {system.NAME}; `dopt simulate` forecasts a slow link on any system")
+        return SETUP_FAILED
 
     def first_process() -> int:
         signals: list[int] = []

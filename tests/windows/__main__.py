@@ -22,7 +22,8 @@ def main():
     for name in ("lightning_dopt", "lightning_dopt_command"):
         (copy / name).symlink_to(wine.PACKAGES / name)
     with wine.Sandbox() as sandbox:
-        pytest = sandbox.start([*wine.PYTHON, "-m", "pytest", *sys.argv[1:]], None, cwd=copy)
+        # The tests read the repository without naming an encoding. A test of the source checks that the package does.
+        pytest = sandbox.start([*wine.PYTHON, "-m", "pytest", *sys.argv[1:]], None, {"PYTHONUTF8": "1"}, cwd=copy)
         sys.exit(pytest.wait())
 
 

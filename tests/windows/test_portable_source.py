@@ -117,9 +117,9 @@ def test_a_reader_that_stays_costs_neither_the_old_file_nor_the_new(scanner, tmp
     }
 
 
-def test_what_needs_linux_is_refused_in_one_line(windows, capsys):
+def test_what_needs_linux_is_refused_in_one_line(windows, capfd):
     with pytest.raises(ValueError, match=r"^SlowLinkStrategy\(start_method='fork'\): Windows cannot fork; [^\n]*$"):
         SlowLinkStrategy(start_method="fork")
-    with pytest.raises(SystemExit, match="2"):
-        main(["slow", "--", "true"])
-    assert capsys.readouterr().err.startswith("dopt slow: needs Linux, not Windows;")
+    with pytest.raises(SystemExit, match="125"):
+        main(["slow", "--mbit=10", "--", "true"])
+    assert capfd.readouterr().err.startswith("dopt slow: needs Linux, not Windows;")
