@@ -13,8 +13,8 @@ from tests.support.trainer_tools import Regressor
 from tests.support.virtual_sites import files, records
 
 pytestmark = pytest.mark.slow
-IN_TRAINING = {"wait", "read_weights", "write_weights"}
-IN_BACKGROUND = {"shape", "encode", "send", "decode", "outer_step", "merge"}
+IN_TRAINING = {"wait", "read_weights", "write_weights", "merge"}
+IN_BACKGROUND = {"shape", "encode", "send", "decode", "outer_step"}
 
 
 def phases(folder, **options):

@@ -204,8 +204,12 @@ class SelfCheck(Feature):
     @override
     def finished(self) -> None:
         """Note the run's last weights. Collective."""
-        trained = {name for fragment in self.rounds.site.layout.fragments for name in fragment.names}
-        entries = self.rounds.tensors.named.state(self.rounds.loop.module)
+        tensors = self.rounds.tensors
+        trained = {
+            *tensors.first_trained,
+            *(name for name, each in tensors.named_parameters().items() if each.requires_grad),
+        }
+        entries = tensors.named.state(self.rounds.loop.module)
         self._of_the_run = {name: _described(value, self._key) for name, value in entries.items() if name in trained}
 
     @override
