@@ -90,7 +90,7 @@ def forecast_layout(
         for count in ("uploaded", "downloaded", "writes", "reads"):
             setattr(total, count, getattr(total, count) + periods * getattr(one, count))
         if one.means:
-            replayed += sum(piece.mean_bytes for piece in pieces)
+            replayed += sum(piece.tail_bytes for piece in pieces)
         else:
             replayed += sites * sum(piece.nbytes for piece in pieces)
     periods_per_snapshot = max(closing.SNAPSHOT_ROUNDS / len(due), layout.snapshot_bytes / replayed)

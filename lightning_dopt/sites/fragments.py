@@ -74,6 +74,11 @@ class StoredPiece:
         return self._mean_packing.nbytes
 
     @property
+    def tail_bytes(self) -> int:
+        """What a mean counts towards the next snapshot. Smaller means must not let more changes pile up at the store."""
+        return max(self.mean_bytes, self.numel)
+
+    @property
     def _dense_bytes(self) -> int:
         return self.numel * self.fragment.dtype.itemsize
 

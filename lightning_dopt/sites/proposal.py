@@ -139,11 +139,13 @@ class Proposal:
         return all(offer.done for offer in readable)
 
     def _replay_bytes(self, means: bool) -> int:
-        """Return the bytes that a site downloads to replay this round."""
+        """Return the bytes by which this round brings the next snapshot nearer: at least those of its replay."""
+        pieces = self.round.pieces
+        nbytes = sum(piece.of(offer).nbytes for piece in pieces for offer in self.counted)
         if means:
-            nbytes = sum(piece.mean_bytes for piece in self.round.pieces)
-        else:
-            nbytes = sum(piece.of(offer).nbytes for piece in self.round.pieces for offer in self.counted)
+            # The store keeps the changes too, until a snapshot replaces them. A far better link uploads that quickly.
+            is_cheap = averaging.averagers(self.member, self.counted_on_time)
+            nbytes = max(sum(piece.tail_bytes for piece in pieces), nbytes if is_cheap else 0)
         if self.returning is not None and self.returning.difference:
             values = self.layout.numel * len(differences.terms(self.returning))
             nbytes += round(values * compact.bytes_per_value(differences.BITS))

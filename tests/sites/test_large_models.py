@@ -172,3 +172,4 @@ def test_a_day_with_each_kind_of_fault_ends_with_one_good_model(tmp_path):
     assert day.counted > 0.8
     assert day.loss < 0.1
     assert 0 < day.kept_bytes <= week.KEPT_BYTES
+    assert day.peak_bytes < 60 * week.WEIGHTS + day.kept_bytes
