@@ -1,4 +1,4 @@
-"""How much sooner do 2, 4, 8 and 16 hosted machines reach a loss than one? It takes about 40 minutes on one core.
+"""How much sooner do 2, 4, 8 and 16 hosted machines reach a loss than one? It takes about an hour on one core.
 
 The machines, their protocol and their model are real. The clock is simulated, and the lines carry the bytes of 135M weights.
 Each method and number of machines gets the same search for its learning rate on the first seed. An interrupted call continues.
@@ -178,7 +178,12 @@ def draw() -> None:
         ("ddp", "DDP without a link", "#c1442e"),
     ):
         shares = 100 / numpy.array([[1.0] * len(SEEDS), *(sooner(method, machines) for machines in MACHINES)])
+        is_beyond = shares.min(1) == 0
+        shares[is_beyond] = math.nan
         axes.plot(counts, shares.mean(1), "o-", color=color, label=label)
+        if is_beyond.any():
+            bounds = numpy.where(is_beyond, 100 / LENGTHS[-1], math.nan)
+            axes.plot(counts, bounds, "v", color=color, fillstyle="none", label=f"{label}: less than this")
         axes.fill_between(counts, shares.min(1), shares.max(1), color=color, alpha=0.2, linewidth=0)
     axes.set_xscale("log")
     axes.set_xticks(counts, map(str, counts))
