@@ -23,8 +23,11 @@ def functions_of(device: torch.device) -> Any:
 
 def has_streams(device: torch.device) -> bool:
     """Return whether a device can work for several threads at once. MPS has a single queue, which they must not share."""
-    stream = getattr(getattr(torch, device.type, None), "Stream", None)
-    return device.type not in ("cpu", "meta") and isinstance(stream, type)
+    return device.type not in ("cpu", "meta") and _has_stream_class(getattr(torch, device.type, None))
+
+
+def _has_stream_class(functions: Any) -> bool:
+    return isinstance(getattr(functions, "Stream", None), type)
 
 
 class SideStream:
@@ -38,7 +41,8 @@ class SideStream:
     """
 
     def __init__(self, device: torch.device) -> None:
-        self._functions = functions_of(device) if has_streams(device) else torch.cpu
+        functions = functions_of(device)
+        self._functions = functions if _has_stream_class(functions) else torch.cpu
         self._stream = self._functions.Stream()
         self._deferred_checks: list[tuple[torch.Tensor, _later.Act]] = []
 
