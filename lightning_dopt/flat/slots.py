@@ -392,7 +392,7 @@ class FlatBuffers:
             if name.endswith("running_var") and mean_name in chosen:
                 self._variances.append((name, mean_name))
         # MPS has no float64.
-        if self._variances and device.type != "mps":
+        if self._variances and _has_float64(device):
             dtype = torch.float64
         self.lane = Lane(torch.zeros(offset, dtype=dtype, device=device), fields)
 
@@ -439,3 +439,11 @@ def _changed_buffer(name: str, change: str) -> RefusalError:
     return RefusalError(
         f"buffer {name!r} {change}: it cannot be averaged; register it with persistent=False, or use buffers='local'"
     )
+
+
+def _has_float64(device: torch.device) -> bool:
+    try:
+        torch.empty(0, dtype=torch.float64, device=device)
+    except TypeError:  # as on MPS
+        return False
+    return True
