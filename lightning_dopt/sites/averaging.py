@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from statistics import median_low
 
 from lightning_dopt_command.store.log import Offer
@@ -46,6 +46,12 @@ def uses_means(member: Member, due: Round, sites: int, has_averagers: bool) -> b
     if options.averaging == "auto" and has_averagers and sites <= closing.MANY:
         return pays(sites, due.nbytes, mean_bytes, SECOND_HOP * member.small_bytes)
     return closing.uses_means(options.averaging, sites, len(due.pieces), due.nbytes, mean_bytes)
+
+
+def needs_exact_mean(member: Member, offers: Sequence[Offer]) -> bool:
+    """Return whether sites read all changes for their control variates, whose sum a mean of four bits would move from zero."""
+    may_choose = member.rules.has_small_means and member.options.averaging == "auto" and len(offers) <= closing.MANY
+    return may_choose and any(offer.variates is not None for offer in offers)
 
 
 def pays(sites: int, message_bytes: float, mean_bytes: float, second_hop: float) -> bool:

@@ -59,7 +59,10 @@ def variates_after(*machines):
 
 
 @pytest.mark.slow
-def test_unequal_machines_and_a_late_one_keep_the_sum_at_zero():
+@pytest.mark.parametrize("mean_pays", [False, True])
+def test_unequal_machines_and_a_late_one_keep_the_sum_at_zero(mean_pays, monkeypatch):
+    if mean_pays:
+        monkeypatch.setattr("lightning_dopt.sites.averaging.uses_means", lambda *_: True)
     run = Run(plan(), 320, tensors=start)
     variates = variates_after(machine(run, 0), machine(run, 1, samples=12), machine(run, 2, after=120))
     assert imbalance(variates, [4, 12, 4]) < 1e-3
