@@ -244,8 +244,9 @@ class StoreRounds:
         before_merge = self._anchors_before_merge(pending, record)
         with self.pace.computing():
             stepped = await self.patience.for_a_round(history.apply(record, outcome.result, compare=True))
-            for fragment in pending.fragments if stepped else ():
-                await self.live.merge(history.anchors[fragment], sent.get(fragment), keeps_steps)
+            if stepped:
+                for fragment in pending.fragments:
+                    await self.live.merge(history.anchors[fragment], sent.get(fragment), keeps_steps)
         if stepped:
             await self.snapshots.follow_order()
 

@@ -30,7 +30,7 @@ REWOUND = "objects.rewound"
 _HISTORY = ".history"
 """The file with the word of :data:`.wire.HISTORY`, once the run has been taken back."""
 _PASSING = frozenset({ALIVE, readings.FOLDER})
-"""Folders of objects that nobody misses after a power cut."""
+"""Folders of objects that a run does not need after a power cut."""
 
 
 def begin_history(root: Path) -> None:
