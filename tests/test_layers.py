@@ -16,7 +16,7 @@ from lightning_dopt._earlier import table
 
 PACKAGE = Path(lightning_dopt.__file__).parent
 FOLDERS = """
-callbacks checkpoints cli combine comm compress contrib corrections data engine export files flat lightning loops lowrank
+callbacks checkpoints cli combine comm comparison compress contrib corrections data engine export files flat lightning loops lowrank
 optim outer plans pretrained privacy processes sites strategies sync topology
 _earlier _utils
 """
@@ -30,7 +30,7 @@ engine engine/simulate engine/forecast sites privacy/audit lowrank pretrained
 lightning data
 checkpoints processes strategies/base strategies/replica strategies/named strategies/machine strategies/restarts
 families strategies/slow_link strategies/link strategies/lockstep export strategies/__init__ loops
-privacy contrib callbacks recipes cli _earlier/removed __init__
+privacy contrib callbacks comparison recipes cli _earlier/removed __init__
 """
 ORDER = LAYERS.split()
 _FAMILIES = "asynchronous bilevel elastic local_learning pipeline planned sequence_parallel sharded sites zeroth_order"

@@ -6,7 +6,6 @@ import json
 import logging
 import os
 import shlex
-import statistics
 import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -17,6 +16,7 @@ import jsonargparse
 import torch
 from torch.utils.data import DataLoader
 
+from lightning_dopt.comparison.spread import about_seeds, aligned, cell
 from lightning_dopt.lightning import LightningDataModule, LightningModule, Trainer
 
 Row = Mapping[str, str | float | None]
@@ -38,23 +38,6 @@ def fit(module: LightningModule, data: LightningDataModule | DataLoader, steps: 
     trainer = Trainer(**{**QUIET, "max_steps": steps, "limit_val_batches": 0, **options})
     trainer.fit(module, data)
     return trainer
-
-
-def cell(values: Sequence[str | float | None]) -> str:
-    """Return one cell from its values for each seed: mean and standard deviation, or the value that all seeds agree on."""
-    numbers = [float(value) for value in values if value is not None and not isinstance(value, str)]
-    if len(numbers) < len(values):
-        words = ["" if value is None else value if isinstance(value, str) else _number(value) for value in values]
-        return words[0] if len(set(words)) == 1 else " / ".join(words)
-    mean = sum(numbers) / len(numbers)
-    if len(set(numbers)) == 1 or not abs(mean) < float("inf"):
-        return _number(mean)
-    spread = statistics.stdev(numbers)
-    return f"{_number(mean)} ± {_number(spread) if spread >= 10 else format(spread, '.2g')}"
-
-
-def _number(value: float) -> str:
-    return f"{value:,.0f}" if 100 <= abs(value) < 1e10 else f"{value:.3g}"
 
 
 def summarize(runs: Sequence[Sequence[Row]]) -> tuple[list[str], list[list[str]]]:
@@ -104,10 +87,8 @@ def command(compare: Callable[..., Sequence[Row]], seeds: int = 3, words: Sequen
     torch.set_num_threads(threads)
 
     columns, rows = summarize(runs)
-    widths = [max(map(len, column)) for column in zip(columns, *rows, strict=True)]
-    for first, *others in (columns, *rows):
-        print(first.ljust(widths[0]), *map(str.rjust, others, widths[1:]), sep="  ")
-    spread = "one seed" if options.seeds == 1 else f"mean and standard deviation of {options.seeds} seeds"
+    print(aligned(columns, rows))
+    spread = about_seeds(options.seeds)
     print(f"({spread})", flush=True)
     if options.save:
         after = zip(["", *words], words, strict=False)
