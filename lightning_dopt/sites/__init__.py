@@ -56,7 +56,7 @@ the round leader    ``closing`` (when, and with which weights), ``data_sets``, `
 tensors             ``layout``, ``fragments``, ``anchors``, ``trees`` (as bytes), ``pretrained``
 a changing set      ``freezing``, ``added``, ``unmoved``; ``states`` for tensors without anchors
 speed               ``pace``, ``heartbeats``, ``placement`` (of the state), ``forecast``
-many sites          ``averaging``, ``traffic`` (in closed form), ``capacity``
+many sites          ``averaging``, ``remainders``, ``traffic`` (in closed form), ``capacity``
 snapshots           ``snapshots``, ``snapshot_writer``, ``first_snapshot``, ``compact``, ``progress``
 a machine's copy    ``own_copy``, ``keeping``
 a silent store      ``patience``, ``alone`` (its own model), ``reunion`` (rejoining), ``differences``

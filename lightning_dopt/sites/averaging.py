@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from statistics import median_low
 
 from lightning_dopt_command.store.log import Offer
 
-from . import closing
+from . import closing, remainders
 from .layout import Round
 from .member import Member
 
@@ -36,22 +36,17 @@ def averagers(member: Member, offers: Iterable[Offer]) -> tuple[int, ...]:
     return tuple(sorted({offer.number for offer in able if offer.upload >= least}))
 
 
-def uses_means(member: Member, due: Round, sites: int, has_averagers: bool) -> bool:
-    """Return whether a round with so many changes has means."""
+def uses_means(member: Member, due: Round, sites: int, has_averagers: bool, offers: Iterable[Offer] = ()) -> bool:
+    """Return whether a round with so many changes has means. Its ``offers``, once they are known, may ask for larger ones."""
     options = member.options
     # Sites race to create a mean, which the store of a named closer cannot decide.
     if options.closer is not None:
         return False
-    mean_bytes = sum(piece.mean_bytes for piece in due.pieces)
+    precise = remainders.wanted(offers, due.fragments)
+    mean_bytes = sum(piece.mean_bytes + remainders.nbytes(piece, precise) for piece in due.pieces)
     if options.averaging == "auto" and has_averagers and sites <= closing.MANY:
         return pays(sites, due.nbytes, mean_bytes, SECOND_HOP * member.small_bytes)
     return closing.uses_means(options.averaging, sites, len(due.pieces), due.nbytes, mean_bytes)
-
-
-def needs_exact_mean(member: Member, offers: Sequence[Offer]) -> bool:
-    """Return whether sites read all changes for their control variates, whose sum a mean of four bits would move from zero."""
-    may_choose = member.rules.has_small_means and member.options.averaging == "auto" and len(offers) <= closing.MANY
-    return may_choose and any(offer.variates is not None for offer in offers)
 
 
 def pays(sites: int, message_bytes: float, mean_bytes: float, second_hop: float) -> bool:

@@ -232,8 +232,7 @@ class Closer:
         candidates = self._candidates()
         offers = await self._checked(candidates, with_pieces=False)
         chosen = averaging.averagers(self.member, (offer for offer in offers if offer.step == self.step))
-        means = averaging.uses_means(self.member, self.round, len(candidates), bool(chosen))
-        means = means and not averaging.needs_exact_mean(self.member, offers)
+        means = averaging.uses_means(self.member, self.round, len(candidates), bool(chosen), offers)
         # With means, the site that averages a piece checks it.
         if not means:
             offers = await self._checked(candidates, with_pieces=True)

@@ -17,7 +17,7 @@ from lightning_dopt_command.store import log
 from lightning_dopt_command.store.client import DamagedError, each
 from lightning_dopt_command.store.log import Offer, Record, Term, at, read_record
 
-from . import added, anchors, closing, differences, snapshots, trees
+from . import added, anchors, closing, differences, remainders, snapshots, trees
 from .closing import Timing
 from .fragments import LARGEST, FlatFragment, StoredPiece
 from .joining import WaitReminder
@@ -56,6 +56,7 @@ class Result:
         self.left_out: dict[str, str] = {}
         """The problems that the sites which averaged pieces have found, by site."""
         self._returned: dict[Term, list[IO[bytes] | None]] = {}
+        self._precise = remainders.wanted(record.counted, due.fragments) if record.means else set()
         self._added: list[IO[bytes]] = []
         self._combining = asyncio.Lock()  # a decoded piece is many times as large as its message
         self._missing = {piece.number: piece for piece in self.pieces}
@@ -260,8 +261,8 @@ class Result:
             offer.upload for offer in self.record.counted if offer.upload and (not chosen or offer.number in chosen)
         ]
         rate = median(rates or [1e6])
-        piece = max(self.pieces, key=lambda piece: piece.nbytes)
-        return math.ceil(len(self.pieces) / sites) * (len(self.record.counted) * piece.nbytes + piece.mean_bytes) / rate
+        nbytes = max(len(self.record.counted) * piece.nbytes + self._mean_bytes(piece) for piece in self.pieces)
+        return math.ceil(len(self.pieces) / sites) * nbytes / rate
 
     async def _read_if_over(self, piece: StoredPiece) -> bool:
         """Return whether the next round has closed, and read the mean of a piece if so.
@@ -325,7 +326,14 @@ class Result:
         elif piece.fragment.buffers:
             # Buffers are sent as values, and the outer step ignores those that are not finite.
             values.fill_(math.nan)
-        return trees.pack({"mean": piece.encode(values, self.record.step, 0, mean=True), "left_out": left_out})
+        message = piece.encode(values, self.record.step, 0, mean=True)
+        content: dict[str, object] = {"mean": message, "left_out": left_out}
+        if lacking := remainders.of(piece, self._precise, values, message, self.record.step):
+            content["remainders"] = lacking
+        return trees.pack(content)
+
+    def _mean_bytes(self, piece: StoredPiece) -> int:
+        return piece.mean_bytes + remainders.nbytes(piece, self._precise)
 
     def _outsized(self, piece: StoredPiece, norms: dict[int, float]) -> list[int]:
         """Find the messages that are large for this piece, and larger than the norm in their offer suggests.
@@ -345,7 +353,7 @@ class Result:
         with self.member.downloads.during():
             content = await self.client.read_expected(at("means", self.record.step, piece.number))
         if content is not None:
-            self.member.downloaded += piece.mean_bytes
+            self.member.downloaded += self._mean_bytes(piece)
             self._use_mean(piece, content)
 
     def _use_mean(self, piece: StoredPiece, content: bytes) -> None:
@@ -354,5 +362,6 @@ class Result:
         mean = trees.unpack(content)
         with phase("decode"):
             piece.decode_add(mean["mean"], self.record.step, self._direction_of(piece).zero_(), 1.0, mean=True)
+            remainders.add(mean.get("remainders", []), self._direction_of(piece))
         self.left_out |= mean["left_out"]
         self._done(piece)

@@ -10,13 +10,15 @@ from lightning.pytorch import LightningModule
 import lightning_dopt as dopt
 from lightning_dopt.engine.inner import InnerOptimizers
 from lightning_dopt.engine.traits import ReplicaTraits
+from lightning_dopt.sites import trees
 from lightning_dopt.sites.features.variates import SiteVariates
 from lightning_dopt.sites.site import Site
 from lightning_dopt_command.store.client import now
+from lightning_dopt_command.store.log import at
 from tests.support.hosted_scripts import ddp, hosted
 from tests.support.own_data import SHAPES, adam, class_gradients, error, gradients, imbalance, plan, simulation, start
 from tests.support.virtual_host import HostBucket, HostLink
-from tests.support.virtual_sites import Run, Tensors
+from tests.support.virtual_sites import Run, Tensors, content
 from tests.support.virtual_store import VirtualStore, run_virtually
 
 
@@ -59,14 +61,32 @@ def variates_after(*machines):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mean_pays", [False, True])
-def test_unequal_machines_and_a_late_one_keep_the_sum_at_zero(mean_pays, monkeypatch):
-    if mean_pays:
-        monkeypatch.setattr("lightning_dopt.sites.averaging.uses_means", lambda *_: True)
-    run = Run(plan(), 320, tensors=start)
+@pytest.mark.parametrize("averaging", ["all", "pieces"])
+def test_unequal_machines_and_a_late_one_keep_the_sum_at_zero(averaging):
+    run = Run(plan(), 320, {"averaging": averaging}, tensors=start)
     variates = variates_after(machine(run, 0), machine(run, 1, samples=12), machine(run, 2, after=120))
     assert imbalance(variates, [4, 12, 4]) < 1e-3
     assert sum("have different data" in line for line in run.said) == 3
+    assert bool(run.records[-1].get("means")) == (averaging == "pieces")
+
+
+@pytest.mark.slow
+def test_only_the_means_of_corrected_weights_grow_and_all_machines_end_with_one_model():
+    run = Run(dopt.plans.slow_link(), 160, {"averaging": "pieces"}, tensors=start, piece_elements=1536)
+
+    async def story():
+        return await asyncio.gather(machine(run, 0), machine(run, 1), machine(run, 2, after=120))
+
+    first, *others = run_virtually(story())
+    objects = run.bucket.objects
+    last_round = [key for record in run.records[-4:] for key in run.bucket.keys(at("means", record["step"]))]
+    means = [trees.unpack(content(objects, key)) for key in last_round]
+    added = sum(values.nbytes for mean in means for _, values in mean.get("remainders", []))
+    assert added == 2 * start()["layers.3.weight"].numel()
+    variates = [site.features[0].variates.values["layers.3.weight"] for site in (first, *others)]
+    assert sum(variates).norm() < 1e-3 * variates[0].norm()
+    for other in others:
+        torch.testing.assert_close(other.weights.tensors, first.weights.tensors, rtol=0, atol=0)
 
 
 @pytest.mark.slow

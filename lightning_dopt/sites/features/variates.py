@@ -18,7 +18,7 @@ from typing_extensions import override
 
 from lightning_dopt.engine.variates.evidence import FIRST_STEPS, THRESHOLD, opposes, places_in
 from lightning_dopt.engine.variates.replica import REPORT_EVERY, ControlVariates, report, report_length
-from lightning_dopt.sites import trees
+from lightning_dopt.sites import remainders, trees
 from lightning_dopt.sites.anchors import message_of
 from lightning_dopt.sites.features.base import Listener, SiteFeature, attachment_key
 from lightning_dopt.sites.fragments import FlatFragment, StoredPiece
@@ -131,6 +131,8 @@ class SiteVariates(SiteFeature):
         reports = standing.updates < 2 or standing.updates % REPORT_EVERY == 0
         summaries = variates.summaries(fields).cpu() if reports else None
         self._sent[fragment] = SentMessage(fragment, None, summaries)
+        if self.site.member.rules.has_small_means:
+            offer = remainders.asking_for(offer, {each.name for each in fields}, fragments)
         return replace(offer, variates=standing.step, reports=reports)
 
     @override
