@@ -6,6 +6,7 @@ repeated.
 
 Rates are a factor of two apart. The search begins with three, and continues until the best has a worse one on each side.
 ``slow_link`` has DDP's learning rate, and the rounds and bits that fit 20 Mbit/s and this processor, fixed for all seeds.
+So has the baseline for its rule, ``slow_link(outer=Nesterov(0.7, 0.7))``.
 """
 
 from __future__ import annotations
@@ -61,6 +62,7 @@ def measure(name: str, ranks: int) -> None:
         loss(name, rung, "ddp", 1, alone, seed)
         loss(name, rung, "ddp", ranks, ddp, seed)
         loss(name, rung, "slow_link", ranks, ddp, seed)
+        loss(name, rung, report.PLAIN, ranks, ddp, seed)
     row = report.row_of(name, ranks)
     if ranks == 2 and row.ours < 0.99 * row.ddp:  # how much of this lead does one machine get from the outer step?
         for seed in report.seeds(name, ranks):

@@ -15,6 +15,8 @@ ROWS = ["small_gpt", "resnet", "sgd", "non_iid", "muon", "llama", "small_gpt:4",
 ROWS += ["ratings", "light_decay", "regression", "denoiser", "clicks", "forecast", "long_memory"]
 ROWS += ["long_gpt", "pythia", "lora", "vit", "corpora", "graphs", "segments", "words"]
 COMMAND = "python -m benchmarks.second_machine"
+PLAIN = "slow_link with Nesterov"
+"""The baseline for the default rule: the same plan with an outer optimizer of two constants."""
 
 
 def key(job: str, method: str, ranks: int, rate: float, seed: int, rung: Rung) -> str:
@@ -43,6 +45,8 @@ class Row(NamedTuple):
     ours: float
     """At DDP's best rate."""
     ours_alone: float | None
+    plain: float | None
+    """:data:`PLAIN`, at the same rate."""
 
 
 def seeds(job: str, ranks: int) -> range:
@@ -66,6 +70,7 @@ def row_of(job: str, ranks: int) -> Row:
     alone, ddp, ours = losses("ddp", 1), losses("ddp", ranks), losses("slow_link", ranks)
     alone_rate, rate = (min(runs, key=lambda rate: runs[rate][0]) for runs in (alone, ddp))
     single = losses("slow_link", 1).get(alone_rate) if ranks == 2 else None
+    plain = losses(PLAIN, ranks).get(rate)
     return Row(
         JOBS[job].title + (f", {ranks} ranks" if ranks != 2 else ""),
         rung,
@@ -74,6 +79,7 @@ def row_of(job: str, ranks: int) -> Row:
         mean(ddp[rate]),
         mean(ours[rate]),
         mean(single) if single else None,
+        mean(plain) if plain else None,
     )
 
 
@@ -88,12 +94,13 @@ def _jobs(unseen: bool) -> Table:
         row = row_of(job, ranks)
         losses = [f"{loss:#.4g}" for loss in (row.alone, row.ddp, row.ours)]
         single = None if row.ours_alone is None else f"{row.ours_alone:#.4g}"
+        plain = None if row.plain is None else f"{row.plain:#.4g} ({row.plain / row.ours - 1:+.1%})"
         setting = f"{row.rung.options['sync_every']} / {row.rung.overlap} / {row.rung.bits}"
         against = f"{row.ours / row.ddp - 1:+.1%}"
         kept = f"{(row.alone - row.ours) / (row.alone - row.ddp):.0%}"
-        rows.append([row.title, len(seeds(job, ranks)), setting, *losses, against, kept, single])
+        rows.append([row.title, len(seeds(job, ranks)), setting, *losses, against, kept, plain, single])
     columns = ["job", "seeds", "round / overlap / bits", "one machine", "DDP", "`slow_link`", "against DDP"]
-    columns += ["share of DDP's gain", "one machine with `slow_link`"]
+    columns += ["share of DDP's gain", "with plain Nesterov", "one machine with `slow_link`"]
     return Table(columns, rows, COMMAND, "CPU", "means over the seeds")
 
 

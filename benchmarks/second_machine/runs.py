@@ -18,14 +18,17 @@ from torch.utils.data import DataLoader
 
 import lightning_dopt as dopt
 from benchmarks.second_machine.jobs import Job
+from benchmarks.second_machine.report import PLAIN
 from lightning_dopt.engine.forecast.closed_form import settled
 from lightning_dopt.engine.simulate import Replica
-from lightning_dopt.outer import BoundedNesterov, roles_of
+from lightning_dopt.outer import BoundedNesterov, Nesterov, roles_of
 from lightning_dopt.sync.ladder import FRAGMENTS, Rung
 
 T = TypeVar("T")
 LINK = dopt.Link(mbit=20)
 CLIP = 1.0
+OTHER_RULES = {PLAIN: Nesterov(0.7, 0.7)}
+"""The methods that are ``slow_link`` with another outer optimizer."""
 
 
 class Training(LightningModule):
@@ -65,12 +68,12 @@ def apart(function: Callable[..., T], *arguments: Any) -> T:
 
 
 def train(job: Job, method: str, ranks: int, rate: float, seed: int, rung: Rung) -> float:
-    """Return the final validation loss. ``method`` is ``"ddp"``, which on one rank is plain training, or ``"slow_link"``."""
+    """Return the final validation loss. ``method`` is ``"ddp"``, ``"slow_link"`` or a key of :data:`OTHER_RULES`."""
     if ranks > 2:
         return simulated(job, method, ranks, rate, seed, rung)
     strategy: Any = "auto" if ranks == 1 else DDPStrategy(start_method="fork")
-    if method == "slow_link":
-        strategy = dopt.SlowLinkStrategy(**rung.options, start_method="fork")
+    if method != "ddp":
+        strategy = dopt.SlowLinkStrategy(**rung.options, outer=OTHER_RULES.get(method), start_method="fork")
     module = Training(job, rate, seed)
     options = {
         "logger": False,
@@ -92,7 +95,7 @@ def simulated(job: Job, method: str, ranks: int, rate: float, seed: int, rung: R
     samples = [job.indices(rank, ranks, seed) for rank in range(ranks)]
     roles = {name: role for name, role in roles_of(model).items() if model.get_parameter(name).requires_grad}
     rule = BoundedNesterov(**{"roles": roles} | constants)  # a simulation has no module to ask
-    plan = dopt.plans.slow_link(**rung.options, outer=rule)
+    plan = dopt.plans.slow_link(**rung.options, outer=OTHER_RULES.get(method, rule))
     if method == "ddp":  # the mean gradient is that of all batches in one
         samples, plan = [torch.cat(samples, 1)], dopt.Plan()
 

@@ -44,6 +44,8 @@ class Rules:
     """Whether the machines that start an epoch together tell each other the length of their data."""
     has_plain_names: bool
     """Whether the names of tensors leave out wrappers, such as that of ``torch.compile``."""
+    dates_states: bool
+    """Whether stored states name their epoch."""
     has_small_means: bool
     """Whether means have four bits, and are computed by the best-connected sites."""
     has_capacity: bool
@@ -75,6 +77,7 @@ class Rules:
             divides_any_order=run_format >= 4,
             agrees_on_lengths=run_format >= 4,
             has_plain_names=run_format >= 4,
+            dates_states=run_format >= 4 and has_launcher,
             has_small_means=run_format >= 4,
             has_capacity=run_format >= 4,
             checks_itself=run_format >= 4 and has_launcher,

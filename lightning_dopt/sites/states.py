@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
 
 from lightning_dopt_command.store import kept
@@ -22,6 +23,8 @@ LAST = "last"
 """The name of the state at the end of a run, unless it is still that of :data:`FINAL_BATCH`."""
 RESULT = "result"
 """The name of the weights that hooks have written after the last round, such as an average over time."""
+EPOCH = ".epoch"
+"""The entry of a state with the epoch in which it was read. No tensor of a module has such a name."""
 TRIES = 3
 """Downloads of the newest state: newer ones may replace it meanwhile."""
 
@@ -31,10 +34,14 @@ class State(NamedTuple):
 
     step: int
     tensors: dict[str, Tensor]
+    epoch: int | None = None
+    """The epoch in which they were read, if that is known."""
 
 
-async def blob_of(client: Client, tensors: Mapping[str, Tensor]) -> Blob:
+async def blob_of(client: Client, tensors: Mapping[str, Tensor], epoch: int | None = None) -> Blob:
     """Return a copy of tensors for :func:`write`."""
+    if epoch is not None:
+        tensors = {**tensors, EPOCH: torch.tensor(epoch, device="cpu")}
     return await asyncio.to_thread(lambda: Blob.of(trees.chunks(dict(tensors)), client.warn))
 
 
@@ -90,7 +97,9 @@ async def _newest(client: Client, until: float) -> State:
         step = step_of(key)
         name = key.partition("/")[2]
         if step is not None and step <= until and (name in (FINAL_BATCH, LAST) or SITE.fullmatch(name)):
-            return State(step, await read(client, step, name))
+            tensors = await read(client, step, name)
+            epoch = tensors.pop(EPOCH, None)
+            return State(step, tensors, None if epoch is None else int(epoch))
     return State(0, {})
 
 

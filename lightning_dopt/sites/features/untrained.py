@@ -56,7 +56,7 @@ class UntrainedTensors(Protocol):
     async def take(self, values: Mapping[str, Tensor]) -> None:
         """Overwrite those that the site has with the same shape."""
 
-    async def begin(self, changed: Collection[str], taken: Mapping[str, Tensor]) -> None:
+    async def begin(self, changed: Collection[str], taken: states.State) -> None:
         """Look for changes from now on. ``changed`` differ from their first values already, and ``taken`` are the run's."""
 
     async def changed(self, without: Collection[str]) -> Mapping[str, Tensor]:
@@ -88,6 +88,8 @@ class Untrained(SiteFeature):
 
     def __init__(self, tensors: UntrainedTensors) -> None:
         self.tensors = tensors
+        self.epoch: int | None = None
+        """The present epoch, if the loop has hooks for epochs."""
         self._is_shared = False
         """Whether the site has the run's tensors. A run that a site without this feature has begun has none."""
         self._hosted: Saved | None = None
@@ -180,7 +182,7 @@ class Untrained(SiteFeature):
         known = kept | restored | set(taken)
         await self._load_first(source, [name for name in differing if name not in known])
         await tensors.take(taken)
-        await tensors.begin({*state.tensors, *restored.intersection(differing)}, taken)
+        await tensors.begin({*state.tensors, *restored.intersection(differing)}, state._replace(tensors=taken))
 
     async def _load_first(self, source: Client, names: Sequence[str]) -> None:
         """Give tensors the values with which the run began."""
@@ -241,7 +243,7 @@ class Untrained(SiteFeature):
         self._behind = behind
         self._looked_at = step = self.site.head.step
         changed = await self.tensors.changed(without=self._trained.union(site.rounds.freezing.waiting))
-        blob = await states.blob_of(self.site.client, changed)
+        blob = await states.blob_of(site.client, changed, self.epoch if site.member.rules.dates_states else None)
         self._rest(began)
         if changed and blob.digest != self._stored_hash:
             self._stored_hash = blob.digest

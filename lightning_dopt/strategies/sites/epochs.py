@@ -17,6 +17,7 @@ from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
 from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.machine import schedules
 from lightning_dopt.strategies.machine.features.self_check import SelfCheck, find
+from lightning_dopt.strategies.machine.features.whole_model import WholeModel
 from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt.strategies.sites import _private_epochs as private
 from lightning_dopt.strategies.sites import lengths, limits
@@ -279,7 +280,7 @@ class HostedLoop(TrainerLoop):
         has_missed = self._is_shared and epoch > trainer.current_epoch
         self._rounds.loaders.begin_epoch(self._calendar)
         if has_missed:
-            pass_epochs(trainer, epoch)
+            pass_epochs(trainer, epoch, self._rounds.feature(WholeModel))
             private.begin_pass(trainer, repeats=False)
             self._decided_at = None
         is_at_start = not private.is_within_epoch(trainer) and self.step == self._step_before_epoch()
@@ -524,6 +525,6 @@ class HostedLoop(TrainerLoop):
             private.validate(trainer)
         # The others have completed the last epochs while this machine was behind.
         if self._calendar.ended and self._calendar.epochs >= trainer.max_epochs > 0:
-            pass_epochs(trainer, trainer.max_epochs)
+            pass_epochs(trainer, trainer.max_epochs, self._rounds.feature(WholeModel))
             trainer.should_stop = False
         end()

@@ -6,12 +6,13 @@ from typing import Any
 
 from lightning_dopt.errors import Refusal
 from lightning_dopt.lightning import EarlyStopping, ProgressBar, rank_zero_warn
+from lightning_dopt.strategies.machine.features.whole_model import WholeModel
 from lightning_dopt.strategies.machine.schedules import out_of_order
 from lightning_dopt.strategies.sites import _private_epochs as private
 from lightning_dopt.strategies.sites.decisions import schedulers_of
 
 
-def pass_epochs(trainer: Any, until: int) -> None:
+def pass_epochs(trainer: Any, until: int, model: WholeModel | None) -> None:
     """Run the hooks and the schedulers of the epochs before ``until``, without batches or validations.
 
     Hooks may unfreeze layers or anneal a value. Callbacks that judge or show an epoch are left out.
@@ -24,6 +25,8 @@ def pass_epochs(trainer: Any, until: int) -> None:
         if not has_begun:
             for owner in owners:
                 private.call_hook(trainer, owner, "on_train_epoch_start")
+        if model is not None:
+            model.within_missed_epoch(epoch)
         # Lightning steps these schedulers within the last batch.
         if not (has_begun and trainer.is_last_batch):
             with out_of_order(schedulers_of(trainer)):

@@ -12,6 +12,7 @@ from torch.optim import lr_scheduler
 from torch.utils import data
 
 from lightning_dopt.sites.features.outcome.observations import Report
+from lightning_dopt.sites.features.untrained import Untrained
 from lightning_dopt.sites.model import read_model
 from lightning_dopt.strategies.machine import samplers
 from lightning_dopt_command.hosted import findings as host_findings
@@ -210,6 +211,37 @@ def test_an_assigned_buffer_reaches_other_machines_checkpoints_and_the_export(tm
         assert (state["threshold"], state["temperature"]) == (3, 3.5)
     saved = torch.load(tmp_path / "machine0" / "saved" / "epoch=1.ckpt")["state_dict"]
     assert (saved["threshold"], saved["temperature"]) == (1, 1.5)
+
+
+@slow
+@pytest.mark.parametrize("stored_in", [1, 2])
+def test_a_late_machine_applies_each_hook_of_an_epoch_once_however_old_the_stored_buffers_are(tmp_path, stored_in):
+    class Annealed(Model):
+        def __init__(self):
+            super().__init__()
+            self.register_buffer("hooks", torch.tensor(0.0))
+            self.register_buffer("mean", torch.tensor(0.0))
+            self.seen = []
+
+        def on_train_epoch_start(self):
+            self.hooks += 1
+
+        def on_train_epoch_end(self):
+            self.hooks += 1
+            self.mean = torch.tensor(self.seen).mean()
+
+        def on_train_batch_end(self, *_):
+            self.seen.append(7.0)
+            assert self.hooks == 2 * self.current_epoch + 1
+            assert self.mean == (7 if self.current_epoch else 0)
+
+    def script(machine):
+        Untrained._is_due = lambda untrained, _: untrained.epoch == stored_in
+        return fit(machine, Annealed, max_epochs=4)
+
+    _, late = hosted(script, tmp_path, late=60)
+    assert late.batches[0].epoch == 2
+    assert late.result["hooks"] == 8
 
 
 @slow

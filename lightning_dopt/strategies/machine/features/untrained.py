@@ -11,6 +11,7 @@ from torch import Tensor
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.sites.options import OWNER
+from lightning_dopt.sites.states import State
 from lightning_dopt.strategies.machine.assigned import AssignedBuffers
 from lightning_dopt.strategies.machine.averages import original_name
 from lightning_dopt.strategies.machine.frozen import FrozenWeights, hash_of
@@ -54,7 +55,7 @@ class ModuleUntrained:
         self._changed: set[str] = set()
         self._checksums: dict[str, int] = {}
         """The checksums of the tensors that still have their first values."""
-        self._taken: Mapping[str, Tensor] = {}
+        self._taken = State(0, {})
         self._final: dict[str, int] = {}
 
     def peek(self, name: str) -> Tensor | None:
@@ -89,18 +90,36 @@ class ModuleUntrained:
         self._assigned.add(fitting)
         await self._leader.write(fitting)
 
-    async def begin(self, changed: Collection[str], taken: Mapping[str, Tensor]) -> None:
+    async def begin(self, changed: Collection[str], taken: State) -> None:
         """Look for changes from now on."""
         self._changed = set(changed)
         self._taken = taken
         unchanged = [name for name in self._names if name not in changed]
         self._checksums = await self._leader.call(lambda: self._checksums_of(unchanged))
 
-    async def take_again(self, hooks_have_run: bool) -> None:
-        """Before the first batch, undo what the hooks of missed epochs have done: the run's tensors include that already."""
-        taken, self._taken = self._taken, {}
-        if hooks_have_run:
-            await self.take(taken)
+    async def within_missed_epoch(self, epoch: int) -> None:
+        """Undo what hooks have done so far, if the run's tensors are of this epoch and so include that already."""
+        if epoch == self._taken.epoch:
+            await self.take(self._taken.tensors)
+
+    async def before_first_batch(self, epoch: int | None) -> None:
+        """Undo what the hooks of missed epochs have done, unless they came after the run's tensors were stored.
+
+        Args:
+            epoch: That of the batch; ``None`` if the loop has no such hooks.
+        """
+        taken, self._taken = self._taken, State(0, {})
+        if epoch is None:
+            return
+        names = list(taken.tensors)
+        if taken.epoch is not None and taken.epoch < epoch:
+            # A hook that averages over an epoch without batches gives NaN.
+            names = await self._leader.call(lambda: self._with_nan(taken.tensors))
+        await self.take({name: taken.tensors[name] for name in names})
+
+    def _with_nan(self, names: Iterable[str]) -> list[str]:
+        present = self._tensors.with_averages()
+        return [name for name in names if name in present and local(present[name]).isnan().any()]
 
     async def changed(self, without: Collection[str]) -> Mapping[str, Tensor]:
         """Return the tensors that have changed since the run began."""

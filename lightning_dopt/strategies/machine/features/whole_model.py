@@ -68,12 +68,22 @@ class WholeModel(Feature):
     def _reset_constant_averages(self) -> None:
         self.untrained.reset_averages(self._run(self.untrained.constant_averages))
 
+    @property
+    def _epoch(self) -> int | None:
+        loop = self.rounds.loop
+        return loop.trainer.current_epoch if isinstance(loop, TrainerLoop) else None
+
+    def within_missed_epoch(self, epoch: int) -> None:
+        """Act in place of the batches of an epoch that the run has had without this machine."""
+        if not self._has_begun:
+            self._run(lambda: self.untrained.within_missed_epoch(epoch))
+
     @override
     def before_step(self) -> None:
         """Look for unfrozen weights."""
         if not self._has_begun:
             self._has_begun = True
-            self._run(lambda: self.untrained.take_again(hooks_have_run=self._has_hooks))
+            self._run(lambda: self.untrained.before_first_batch(self._epoch))
         self.unfrozen.look()
 
     @override
@@ -102,7 +112,8 @@ class WholeModel(Feature):
 
     @override
     def before_sync(self) -> None:
-        """Tell the protocol which weights are frozen, and which have been unfrozen."""
+        """Tell the protocol the epoch, which weights are frozen, and which have been unfrozen."""
+        self.at_site.epoch = self._epoch
         self.unfrozen.look()
         if self._leader.leads:
             freezing = self.rounds.site.rounds.freezing
