@@ -43,6 +43,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if "ranks" in item.fixturenames:
             item.add_marker(pytest.mark.slow)
+        # Several processes share each core, so a minute of work can take longer than the usual limit.
+        if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(600))
     chosen = config.getoption("slice")
     if chosen is not None:
         config.hook.pytest_deselected(items=[item for item in items if not _is_in_slice(item, chosen)])

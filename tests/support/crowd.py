@@ -169,7 +169,11 @@ class Crowd:
             await asyncio.sleep(self.SECONDS / 2)
             for name, task in self.tasks.items():
                 if task.done() and not task.cancelled():
-                    self.ended.setdefault(name, (now(), task.exception()))
+                    error = task.exception()
+                    # The timeout of a test strikes whichever task is running, and must not pass for a machine's death.
+                    if error is not None and not isinstance(error, Exception):
+                        raise error
+                    self.ended.setdefault(name, (now(), error))
 
     def play(self, story=None, **until):
         """Start all machines, and run a coroutine function, or else :meth:`wait`."""
