@@ -83,6 +83,7 @@ from lightning_dopt_command.version import __version__ as __version__
 
 # isort: split
 from lightning_dopt.comm import interface as _interface
+from lightning_dopt.comparison import compare
 from lightning_dopt.loops import FabricStrategy, Run, attach, attach_trainer
 from lightning_dopt.processes import hosted_nodes as _hosted_nodes
 from lightning_dopt.processes.rendezvous import checked_start
@@ -250,6 +251,7 @@ __all__ = [  # noqa: RUF022
     "attach",
     "attach_trainer",
     "checked_start",
+    "compare",
     "bilevel",
     "compress",
     "optim",

@@ -23,6 +23,7 @@ train, with Lightning's command line
   dopt fit -c RECIPE [--model.name NAME --data.path PATH]
   dopt recipes [GROUP | --all | copy RECIPE]   what comes with the package, such as llm/finetune and vision/finetune
   dopt recipes run NAME                        a paper's method next to its baselines, as a table
+  dopt compare -c FILE.yaml --method A B ...   methods with the same tuning, seeds and budget: a table and figures
   dopt validate | test | predict -c FILE.yaml
   dopt workers -n N -- COMMAND ...             N workers of an elastic run, each restarted when it fails
   dopt slow -n 2 --mbit 20 --ms 25 -- COMMAND  any command behind emulated slow links, with the bytes of each node

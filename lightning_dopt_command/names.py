@@ -12,6 +12,7 @@ COMMANDS = (
     "audit",
     "workers",
     "report",
+    "compare",
     "recipes",
     "slow",
     "export",

@@ -30,7 +30,7 @@ engine engine/simulate engine/forecast sites privacy/audit lowrank pretrained
 lightning data
 checkpoints processes strategies/base strategies/replica strategies/named strategies/machine strategies/restarts
 families strategies/slow_link strategies/link strategies/lockstep export strategies/__init__ loops
-privacy contrib callbacks comparison recipes cli _earlier/removed __init__
+privacy contrib callbacks comparison/spread cli/report_page comparison recipes cli _earlier/removed __init__
 """
 ORDER = LAYERS.split()
 _FAMILIES = "asynchronous bilevel elastic local_learning pipeline planned sequence_parallel sharded sites zeroth_order"

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 
 from lightning_dopt.cli.audit import audit_method
 from lightning_dopt.cli.chat import chat
+from lightning_dopt.cli.compare import compare
 from lightning_dopt.cli.data import data
 from lightning_dopt.cli.describe import describe
 from lightning_dopt.cli.evaluation import evaluate
@@ -32,6 +33,7 @@ __all__ = ["BadInputError", "DoptCLI", "main", "run", "spread", "workers_command
 _TEXTS: dict[str, Callable[[Sequence[str]], str]] = {
     "audit": audit_method,
     "chat": chat,
+    "compare": compare,
     "data": data,
     "describe": describe,
     "export": export,

@@ -19,7 +19,7 @@ def report(arguments: Sequence[str]) -> str:
     """``dopt report``."""
     given = _parser().parse_args(list(arguments))
     link = Link(given.mbit, given.ms) if given.mbit or given.ms else None
-    options = Options(link, given.train, given.val, given.parameters, given.n)
+    options = Options(link, given.train, given.val, given.parameters, given.n, group_seeds=not given.separate)
     stored = [address for address in given.runs if _is_store(address)]
     folders = [address for address in given.runs if address not in stored]
     try:
@@ -31,7 +31,7 @@ def report(arguments: Sequence[str]) -> str:
     if folders:
         found += runs([Path(folder) for folder in folders], options)
     glance = None
-    if len(found) == 1:
+    if len(found) == 1 and not found[0].seeds:
         glance = glances[0] if glances else _of_logs(folders[0])
     for run in found:
         if link is not None and not run.link_seconds:
@@ -87,4 +87,5 @@ def _parser() -> OneLine:
         "--parameters", type=count, help="model parameters, to estimate the bytes of DDP, such as 7B or 1.3M"
     )
     parser.add_argument("-n", type=count, help="world size, if the logs do not record it")
+    parser.add_argument("--separate", action="store_true", help="do not group runs that differ only in their seed")
     return parser

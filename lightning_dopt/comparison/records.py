@@ -17,10 +17,11 @@ from lightning_dopt_command.version import __version__
 class Records:
     """The stored runs of one method. A file is named by a hash of all that decides its run, so no other run finds it."""
 
-    def __init__(self, folder: Path, method: str, depends_on: Any) -> None:
+    def __init__(self, folder: Path, method: str, depends_on: Any, metric: str = "") -> None:
         self.folder = folder
         self.method = method
-        self.depends_on = identity(depends_on)
+        self.depends_on = depends_on
+        self.metric = metric
         # A folder that cannot be made must fail before the first run, not after it.
         folder.mkdir(parents=True, exist_ok=True)
 
@@ -44,7 +45,8 @@ class Records:
         atomic.write(self._file(trial.setting, trial.seed), json.dumps(stored, default=repr).encode(), durable=False)
 
     def _file(self, setting: Setting, seed: int) -> Path:
-        return self.folder / f"{_hash([__version__, self.method, self.depends_on, identity(setting), seed])}.json"
+        others = self.depends_on(setting) if callable(self.depends_on) else self.depends_on
+        return self.folder / f"{_hash(identity([__version__, self.method, self.metric, others, setting, seed]))}.json"
 
 
 def _hash(value: Any) -> str:

@@ -55,7 +55,8 @@ def sweep(
         limits: Values that an axis cannot go beyond, such as ``{"p": [1.0]}``. They are no edge.
         tuning_seeds: Run the grid with only so many of the seeds, and the best setting with all.
         folder: Keeps finished runs, which a later call does not repeat.
-        depends_on: Returns all else that decides the runs of a method, such as the number of steps. ``folder`` needs it.
+        depends_on: Returns all else that decides the runs of a method, such as the number of steps, or a function of the
+            setting that does. ``folder`` needs it.
         progress: Print a line for each run to the standard error.
 
     Raises:
@@ -70,7 +71,7 @@ def sweep(
     if folder is not None:
         if depends_on is None:
             raise RefusalError(f"sweep(folder='{folder}'): needs depends_on, to tell when stored runs are out of date")
-        records = {method: Records(Path(folder), method, [metric, depends_on(method)]) for method in grids}
+        records = {method: Records(Path(folder), method, depends_on(method), metric) for method in grids}
     result = Sweep(grids, seeds, seeds[:tuning_seeds], metric, mode, score, limits or {})
     _Runner(run, result, records, progress).run_all()
     for doubt in result.doubts():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
@@ -16,6 +17,7 @@ from lightning_dopt.comm.simulated import SimulatedWorld, lockstep
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.inner import state_tensor
+from lightning_dopt.engine.start import never_averaged
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 from lightning_dopt.sync.pace import LocalSteps, Turns
@@ -34,7 +36,8 @@ class Simulation:
     Args:
         plan: The plan.
         n: World size.
-        init: Function of the rank that returns its initial parameters, ``{name: tensor}``.
+        init: Function of the rank that returns its initial parameters, ``{name: tensor}``. Different ones get a warning if
+            the plan sends only gradients or changes, which keeps the replicas apart.
         backward: Called with (rank, parameters, step) before each step; sets ``grad`` of the parameters.
         optimizer: Creates the inner optimizer for a list of parameters, such as ``lambda ps: torch.optim.SGD(ps, lr=0.1)``.
         link: Link speed for virtual time, one for all ranks or one per rank; ``None`` measures no time.
@@ -86,25 +89,29 @@ class Simulation:
         self.worlds = SimulatedWorld.create(n, link, on_lost_peer, patience, rest, leave_out)
         self.alive = list(range(n))
         """The ranks that have not been killed."""
-        self.replicas: list[Replica] = [
-            {k: t.detach().clone().requires_grad_() for k, t in init(i).items()} for i in range(n)
-        ]
+        self.replicas: list[Replica] = [self._make_replica(init(rank)) for rank in range(n)]
         self.optimizers = [optimizer(list(r.values())) for r in self.replicas]
-        self.engines = [
-            Engine(
-                plan,
-                replica,
-                world,
-                lr=_lr_of(opt, replica),
-                optimizer_state=partial(state_tensor, opt, replica),
-                optimizers=[opt],
-                offload=offload,
-            )
-            for replica, world, opt in zip(self.replicas, self.worlds, self.optimizers, strict=True)
-        ]
+        self.engines = [self._make_engine(plan, rank, offload) for rank in range(n)]
         for engine in self.engines:
             # `init` may give the ranks different weights on purpose.
             engine.shares_start = False
+        _warn_of_different_starts(plan, self.replicas)
+
+    def _make_replica(self, initial: Mapping[str, Tensor]) -> Replica:
+        return {name: tensor.detach().clone().requires_grad_() for name, tensor in initial.items()}
+
+    def _make_engine(self, plan: Plan, rank: int, offload: bool) -> Engine:
+        replica = self.replicas[rank]
+        optimizer = self.optimizers[rank]
+        return Engine(
+            plan,
+            replica,
+            self.worlds[rank],
+            lr=_lr_of(optimizer, replica),
+            optimizer_state=partial(state_tensor, optimizer, replica),
+            optimizers=[optimizer],
+            offload=offload,
+        )
 
     def run(self, steps: int) -> Simulation:
         """Train for ``steps`` optimizer steps; with ``pace``, these are the steps of the fastest rank."""
@@ -121,9 +128,12 @@ class Simulation:
                     clock.compute(self.seconds[rank])
             self._all(Engine.on_gradients, ranks)
             for rank in ranks:
-                self.optimizers[rank].step()
+                self._update(rank)
             self._all(Engine.after_step, ranks)
         return self
+
+    def _update(self, rank: int) -> None:
+        self.optimizers[rank].step()
 
     def _stepping(self) -> list[int]:
         """Return the ranks that take the next step; the others skip it."""
@@ -180,6 +190,18 @@ class Simulation:
     def bytes(self) -> list[int]:
         """Payload bytes that each rank has sent."""
         return [w.ledger.bytes for w in self.worlds]
+
+
+def _warn_of_different_starts(plan: Plan, replicas: list[Replica]) -> None:
+    first, *others = replicas
+    for name in never_averaged(plan, first):
+        if not first[name].is_meta and not all(torch.equal(first[name], other[name]) for other in others):
+            warnings.warn(
+                f"Simulation(init=...): the ranks begin with different values of {name!r}, and the plan never averages them "
+                "during training. Real ranks would all take those of rank 0; let init return the same weights for every rank",
+                stacklevel=3,
+            )
+            return
 
 
 def _round_steps(pace: LocalSteps | None, seconds: list[float]) -> list[int]:

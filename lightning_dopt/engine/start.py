@@ -16,14 +16,8 @@ from lightning_dopt.plan import Plan
 LABEL = "start"
 
 
-def share_start(
-    plan: Plan, parameters: Mapping[str, Tensor], anchors: Mapping[str, Tensor], world: World
-) -> Comm[bool]:
-    """Give all ranks rank 0's values of the parameters for which only gradients or changes are sent. Returns whether any differed.
-
-    Ranks compare digests first: of a parameter's anchor if it has one, since what was written after that counts as a change.
-    Other parameters may begin apart: rounds average them, or they are each rank's own.
-    """
+def never_averaged(plan: Plan, parameters: Mapping[str, Tensor]) -> list[str]:
+    """Return the names of the parameters for which only gradients or changes are sent during training."""
     sent: set[str] = set()
     averaged: set[str] = set()
     for sync in plan:
@@ -33,7 +27,18 @@ def share_start(
                 averaged.update(selected(sync, parameters))
             else:
                 sent.update(selected(sync, parameters))
-    names = [name for name in parameters if name in sent and name not in averaged]
+    return [name for name in parameters if name in sent and name not in averaged]
+
+
+def share_start(
+    plan: Plan, parameters: Mapping[str, Tensor], anchors: Mapping[str, Tensor], world: World
+) -> Comm[bool]:
+    """Give all ranks rank 0's values of the parameters for which only gradients or changes are sent. Returns whether any differed.
+
+    Ranks compare digests first: of a parameter's anchor if it has one, since what was written after that counts as a change.
+    Other parameters may begin apart: rounds average them, or they are each rank's own.
+    """
+    names = never_averaged(plan, parameters)
     tensors = [real(parameters[name].detach()) for name in names]
     if world.size == 1 or not tensors:
         return False

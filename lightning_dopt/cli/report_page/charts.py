@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from math import isfinite
 from typing import Any
 
+from lightning_dopt.comparison.spread import Band
 from lightning_dopt_command.units import Unit, fitting
 
 SHOWN = 5
@@ -27,7 +29,14 @@ def colors(count: int) -> list[str]:
     return [strong_first[k % 20] for k in range(count)]
 
 
-def curves(title: str, units: tuple[Unit, ...], lines: Mapping[int, Points], palette: Sequence[str]) -> Any:
+def curves(
+    title: str,
+    units: tuple[Unit, ...],
+    lines: Mapping[int, Points],
+    palette: Sequence[str],
+    *,
+    bands: Mapping[int, Band] | None = None,
+) -> Any:
     """Lines by the number of their run, over one axis in the unit that fits.
 
     Horizontal values that differ by more than ten times between the ends of the runs get a logarithmic axis.
@@ -42,6 +51,15 @@ def curves(title: str, units: tuple[Unit, ...], lines: Mapping[int, Points], pal
         _tag(figure.line(x, y, color=palette[run], line_width=2, line_dash=DASHES[run % len(DASHES)]), run)
         if len(drawn) <= 50:
             _tag(figure.scatter(x, y, color=palette[run], size=5), run)
+    figure.hover.renderers = list(figure.renderers)  # a band has no single value to show
+    for run, band in (bands or {}).items():
+        edge = [
+            *thinned(list(zip(band.x, band.low, strict=True))),
+            *thinned(list(zip(band.x, band.high, strict=True)))[::-1],
+        ]
+        drawn = [(x / unit.size, y) for x, y in edge if (x > 0 or not logarithmic) and isfinite(y)]
+        x, y = [x for x, _ in drawn], [y for _, y in drawn]
+        _tag(figure.patch(x, y, fill_color=palette[run], fill_alpha=0.18, line_color=None), run)
     return figure
 
 

@@ -81,6 +81,13 @@ class LoggedRun:
     """All bytes that each rank had sent at the last validation."""
     loss_name: str = field(default="", kw_only=True)
     """The logged name of :attr:`val`, or of :attr:`train` if there is no validation."""
+    seeds: tuple[LoggedRun, ...] = field(default=(), kw_only=True)
+    """The runs of all seeds, if this one stands for several. Its own numbers are then those of the first."""
+
+    @property
+    def members(self) -> tuple[LoggedRun, ...]:
+        """The runs of all seeds, or only this run."""
+        return self.seeds or (self,)
 
     @property
     def steps(self) -> Series:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 import warnings
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from lightning_dopt.cli.report_page.logs import TIME, WALL_TIME, Metrics, log_folders, metrics
 from lightning_dopt.cli.report_page.resumed import Log, joined
 from lightning_dopt.cli.report_page.run import LoggedRun, Series
+from lightning_dopt.cli.report_page.seeds import grouped, without_seed
 from lightning_dopt.cli.report_page.settings import Settings, settings
 from lightning_dopt.comm import Link
 from lightning_dopt.comm.ledger import all_reduce_bytes
@@ -33,6 +34,8 @@ class Options:
     """Number of trained parameters of runs that do not tell."""
     world_size: int | None = None
     """World size of runs that do not tell."""
+    group_seeds: bool = field(default=False, kw_only=True)
+    """Whether runs that differ only in their seed become one."""
 
 
 def runs(folders: Sequence[Path], options: Options = Options()) -> list[LoggedRun]:
@@ -63,8 +66,20 @@ def runs(folders: Sequence[Path], options: Options = Options()) -> list[LoggedRu
     for problem in problems:
         warnings.warn(f"{problem}; this run is left out", stacklevel=2)
     whole = joined(logs)
-    names = _names([log.folders[0] for log in whole])
-    return [_run(name, log, options) for name, log in zip(names, whole, strict=True)]
+    groups = grouped(whole) if options.group_seeds else [[log] for log in whole]
+    places = [group[0].folders[0] for group in groups]
+    shared = [without_seed(place) if len(group) > 1 else place for place, group in zip(places, groups, strict=True)]
+    names = _names(shared if len(set(shared)) == len(shared) else places)
+    return [_of_seeds(name, group, options) for name, group in zip(names, groups, strict=True)]
+
+
+def _of_seeds(name: str, logs: Sequence[Log], options: Options) -> LoggedRun:
+    seeds = tuple(_run(name, log, options) for log in logs)
+    if len(seeds) == 1:
+        return seeds[0]
+    folders = ", ".join(_names([log.folders[0] for log in logs]))
+    note = f"seeds: {folders}; the numbers of single ranks and links are those of the first"
+    return replace(seeds[0], name=f"{name} ({len(seeds)} seeds)", seeds=seeds, notes=(*seeds[0].notes, note))
 
 
 def _log(place: Path, options: Options) -> Log:

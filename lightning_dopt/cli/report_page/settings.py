@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -14,6 +15,8 @@ from lightning_dopt._utils.docstrings import plain
 from lightning_dopt.files import FileError, first_line, read_yaml
 
 PACKAGE = "lightning_dopt"
+_SEED = re.compile(r"[._]seed(_everything)?$")
+_PLACE = re.compile(r"\.trainer\.(logger|default_root_dir|callbacks.*\.dirpath)")
 
 
 @dataclass(frozen=True)
@@ -27,6 +30,10 @@ class Settings:
     """The checkpoint that it was told to start from."""
     experiment: dict[str, Any] = field(default_factory=dict)
     """The hyperparameters, the model and the data, which a resumed run shares with its earlier part."""
+    seeds: tuple[str, ...] = ()
+    """The values of all options that are seeds."""
+    apart_from_seeds: frozenset[tuple[str, str]] = frozenset()
+    """All other options, except the places of logs and checkpoints."""
 
     @property
     def may_be_ddp(self) -> bool:
@@ -50,9 +57,23 @@ def settings(folder: Path) -> Settings:
     experiment = {key: repr(value) for key, value in hparams.items() if key != "comm_report"}
     experiment |= {f"config/{key}": repr(config[key]) for key in ("model", "data") if key in config}
     world_size = _count(logged.get("world_size")) or _world_size(trainer)
-    return Settings(
-        strategy, world_size, _count(logged.get("parameters")), str(config.get("ckpt_path") or ""), experiment
-    )
+    options = dict(_flat({"config": config, "hparams": hparams}, ""))
+    seeds = {name: value for name, value in options.items() if _SEED.search(name)}
+    others = frozenset(item for item in options.items() if item[0] not in seeds and not _PLACE.search(item[0]))
+    checkpoint = str(config.get("ckpt_path") or "")
+    parameters = _count(logged.get("parameters"))
+    return Settings(strategy, world_size, parameters, checkpoint, experiment, tuple(seeds.values()), others)
+
+
+def _flat(value: Any, name: str) -> Iterator[tuple[str, str]]:
+    """Yield the values within mappings and lists, by their dotted names."""
+    if isinstance(value, list):
+        value = dict(enumerate(value))
+    if not isinstance(value, dict):
+        yield name, repr(value)
+        return
+    for key in sorted(value, key=str):
+        yield from _flat(value[key], f"{name}.{key}")
 
 
 def _mapping(file: Path) -> dict[str, Any]:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from html import escape
+from itertools import islice
 from math import isfinite
 
 from lightning_dopt.cli.report_page.run import LoggedRun, Series
+from lightning_dopt.comparison.spread import deviation
 from lightning_dopt_command.units import BYTES, SECONDS, Unit, fitting, number
 
 _PHASES = re.compile(r"train(ing)?|e?val(id(ation)?)?|dev|loss|epoch|step|[^a-z0-9]")
@@ -27,6 +29,8 @@ class Column:
     """What the best run is best at, for the sentence above the table."""
     unlike: frozenset[int] = frozenset()
     """The places of values that measure something else than the others, and are not ranked."""
+    spreads: dict[int, float] = field(default_factory=dict)
+    """The standard deviations of the values that are means of several seeds."""
 
     @property
     def best(self) -> set[int]:
@@ -45,13 +49,34 @@ def losses(run: LoggedRun) -> Series:
 def unlike(runs: Sequence[LoggedRun]) -> frozenset[int]:
     """Find the runs with another loss than the ranked one: that of most runs, a validation loss if two share one."""
     kinds = [(bool(run.val), _PHASES.sub("", run.loss_name.lower())) for run in runs]
-    counts = Counter(kinds)
+    counts = Counter(kind for kind, run in zip(kinds, runs, strict=True) for _ in run.members)
     ranked = max(counts, key=lambda kind: (counts[kind] > 1, kind[0], counts[kind]), default=None)
     return frozenset(place for place, kind in enumerate(kinds) if kind != ranked)
 
 
 def columns(runs: Sequence[LoggedRun]) -> list[Column]:
-    """Losses, losses at equal cost, and costs."""
+    """Losses, losses at equal cost, and costs; of several seeds, their mean."""
+    of_seeds = _columns([member for run in runs for member in run.members])
+    return [_averaged(column, runs) for column in of_seeds]
+
+
+def _averaged(column: Column, runs: Sequence[LoggedRun]) -> Column:
+    """Turn a column with a value for each seed into one with a value for each run."""
+    values = iter(column.values)
+    means: list[float | None] = []
+    spreads = {}
+    for place, run in enumerate(runs):
+        known = [value for value in islice(values, len(run.members)) if value is not None]
+        if len(known) < len(run.members):
+            means.append(None)
+            continue
+        means.append(sum(known) / len(known))
+        if spread := deviation(known):
+            spreads[place] = spread
+    return replace(column, values=means, spreads=spreads, unlike=unlike(runs) if column.unlike else frozenset())
+
+
+def _columns(runs: Sequence[LoggedRun]) -> list[Column]:
     made = [
         Column("Final loss", [losses(run).last for run in runs], unlike=unlike(runs)),
         Column("Best loss", [losses(run).least for run in runs], question="of all", unlike=unlike(runs)),
@@ -119,6 +144,9 @@ def table(runs: Sequence[LoggedRun], found: Sequence[Column], marks: Sequence[st
 def _cell(column: Column, place: int, run: LoggedRun) -> str:
     value = column.values[place]
     text = "-" if value is None else column.written(value)
+    if place in column.spreads:
+        rounded = float(f"{column.spreads[place]:.2g}")
+        text += f" ± {column.written(rounded)}"
     if column.title == "Sent per rank":
         text += " (estimated)" * run.sent_is_estimated + " (syncs only)" * run.sent_is_partial
     if column.title == "Final loss" and run.val and run.train and run.val.steps[-1] < run.train.steps[-1]:

@@ -1,0 +1,172 @@
+"""One real rank of a comparison: a fit with Lightning's Trainer, which reports its curve."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import sys
+import traceback
+import warnings
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from typing_extensions import override
+
+from lightning_dopt._utils.random import key
+from lightning_dopt.comm import SyncError
+from lightning_dopt.comparison.costs import Costs
+from lightning_dopt.comparison.task import BATCH, EPOCH, VALIDATION, Job, seed_all
+from lightning_dopt.data.module import replica_of
+from lightning_dopt.errors import Refusal, RefusalError
+from lightning_dopt.lightning import Callback, MisconfigurationException, Trainer, fabric
+from lightning_dopt.strategies import ReplicaStrategy
+from lightning_dopt.strategies.base import BaseStrategy
+
+FIXED: dict[str, Any] = {
+    "num_nodes": 1,
+    "max_epochs": -1,
+    "min_epochs": None,
+    "min_steps": None,
+    "max_time": None,
+    "logger": False,
+    "enable_checkpointing": False,
+    "enable_progress_bar": False,
+    "enable_model_summary": False,
+    "num_sanity_val_steps": 0,
+    "check_val_every_n_epoch": None,
+    "val_check_interval": sys.maxsize,
+}
+RESERVED = (*FIXED, "strategy", "devices", "max_steps")
+"""The options of the Trainer that a comparison sets."""
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The one message of a rank."""
+
+    points: dict[int, dict[str, float]]
+    warnings: list[str]
+    error: Exception | None
+
+
+def fit(job: Job, rank: int, port: int, pipe: Any) -> None:
+    """Train in a new process, and send the :class:`Outcome`."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends its ranks
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), LOCAL_RANK=str(rank), NODE_RANK="0")
+    os.environ.pop("PL_GLOBAL_SEED", None)  # with which Lightning would replace the seed of this run
+    torch.set_num_threads(1)  # a fork cannot use the threads of its parent
+    logging.disable(logging.INFO)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.filterwarnings("ignore", module=r"(pytorch_)?lightning(_fabric)?\.")
+        recorder = Recorder(job, pipe, caught)
+        try:
+            trainer = _trainer(job, recorder)
+            module, data = job.task.make(job.lr, job.seed)
+            trainer.fit(module, datamodule=data)
+        except Exception as error:
+            recorder.report(error)
+        else:
+            recorder.report(None)
+
+
+def _trainer(job: Job, recorder: Recorder) -> Trainer:
+    options = {"accelerator": "cpu", **job.task.trainer, **FIXED}
+    options["callbacks"] = [recorder, *_listed(options.get("callbacks"))]
+    # Within a job of a cluster, Lightning would take its ranks for ours.
+    options["plugins"] = [fabric.plugins.environments.LightningEnvironment(), *_listed(options.get("plugins"))]
+    # The task divides the training data. Each rank validates all samples, so that no padding changes the metric.
+    options["use_distributed_sampler"] = False
+    return Trainer(strategy=job.strategy, devices=job.task.ranks, max_steps=job.steps, **options)
+
+
+def _listed(given: Any) -> list[Any]:
+    if given is None:
+        return []
+    return given if isinstance(given, list) else [given]
+
+
+class Recorder(Callback):
+    """Seeds a rank, starts its validations, and collects its points."""
+
+    def __init__(self, job: Job, pipe: Any, caught: list[warnings.WarningMessage]) -> None:
+        self.job = job
+        self.pipe = pipe
+        self.caught = caught
+        self.points: dict[int, dict[str, float]] = {}
+        self._due = job.validated_steps
+        self._costs: Costs | None = None
+        self._clock: Any = None
+        self._time: dict[str, float] = {}
+        self._replica = 0
+        self._of_training: set[str] = set()
+        self._validated: set[str] = set()
+
+    @override
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        strategy = trainer.strategy
+        self._replica, _ = replica_of(trainer)
+        torch.manual_seed(key(self.job.seed, self._replica))  # for accelerators
+        if isinstance(strategy, BaseStrategy):
+            world = strategy.world if isinstance(strategy, ReplicaStrategy) else None
+            self._costs = Costs(self.job.task, strategy.ledger, world)
+            self._clock = None if world is None else world.clock
+
+    @override
+    def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
+        seed_all(self.job.seed, EPOCH, self._replica, trainer.current_epoch)
+
+    @override
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        seed_all(self.job.seed, BATCH, self._replica, trainer.current_epoch, batch_idx)
+        if self._time:
+            # A validation since the last batch takes no virtual time.
+            self._clock.load_state_dict(self._time)
+
+    @override
+    def on_train_batch_end(self, trainer: Any, pl_module: Any, *_: Any) -> None:
+        step = trainer.global_step
+        if step and step not in self.points:
+            self.points[step] = {"step": step} if self._costs is None else self._costs.after(step)
+        if self._clock is not None:
+            self._time = self._clock.state_dict()
+        self._of_training |= set(trainer.callback_metrics) - self._validated
+        # Lightning's interval counts batches, and need not end at the last step.
+        reached = {due for due in self._due if due <= step}
+        self._due -= reached
+        trainer.val_check_batch = 1 if reached else sys.maxsize
+
+    @override
+    def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
+        seed_all(self.job.seed, VALIDATION)
+
+    @override
+    def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
+        logged = {name: value for name, value in trainer.callback_metrics.items() if name not in self._of_training}
+        metrics = {name: float(value) for name, value in logged.items() if not name.startswith(("comm/", "consensus/"))}
+        self._validated.update(metrics)
+        self.points[trainer.global_step] = metrics | self.points[trainer.global_step]
+
+    @override
+    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        # The cause must arrive before the errors of the ranks that lose this one.
+        self.report(exception)
+
+    def report(self, error: BaseException | None) -> None:
+        """Send the outcome, unless that has happened."""
+        if self.pipe.closed:
+            return
+        messages = [str(warning.message) for warning in self.caught]
+        self.pipe.send(Outcome(self.points, messages, None if error is None else _portable(error)))
+        self.pipe.close()
+
+
+def _portable(error: BaseException) -> Exception:
+    """Return an error that can be pickled. A bug keeps its traceback as text."""
+    for kind in (FloatingPointError, SyncError):
+        if isinstance(error, kind):
+            return kind(str(error))
+    if isinstance(error, Refusal | MisconfigurationException):
+        return RefusalError(str(error))
+    return RuntimeError(f"a rank has failed:\n{''.join(traceback.format_exception(error))}")

@@ -1,0 +1,119 @@
+"""The part of Lightning's Trainer that a module sees on a simulated rank: a few attributes, ``self.log``, and its optimizer."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torchmetrics import Metric
+
+from lightning_dopt.comparison.limits import NeedsRealRanks
+from lightning_dopt.comparison.task import Job
+from lightning_dopt.lightning import LightningModule, pytorch  # type: ignore[attr-defined]
+from lightning_dopt.strategies.base.written import updates_last
+
+
+class SimulatedTrainer:
+    """Creates the module and the data of a rank, and stands in for their ``self.trainer``. Other attributes need real ranks."""
+
+    def __init__(self, job: Job, rank: int) -> None:
+        task = job.task
+        self.global_rank = self.local_rank = rank
+        self.is_global_zero = rank == 0
+        self.world_size = self.num_devices = task.ranks
+        self.num_nodes = 1
+        self.distributed_sampler_kwargs = {"rank": rank, "num_replicas": task.ranks}
+        self.max_steps = self.estimated_stepping_batches = job.steps
+        self.global_step = self.current_epoch = 0
+        self.accumulate_grad_batches = task.trainer.get("accumulate_grad_batches", 1)
+        self.gradient_clip_val = task.trainer.get("gradient_clip_val")
+        self.gradient_clip_algorithm = task.trainer.get("gradient_clip_algorithm")
+        self.sanity_checking = False
+        self.logger = None
+        self.lightning_module, self.datamodule = task.make(job.lr, job.seed)
+        self.owners: list[Any] = [each for each in (self.datamodule, self.lightning_module) if each is not None]
+        """The objects with hooks, in the order in which Lightning calls them. The first one has the loaders."""
+        for owner in self.owners:
+            owner.trainer = self
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        raise NeedsRealRanks(f"the module or its data use trainer.{name}")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if "owners" in vars(self) and name not in ("global_step", "current_epoch"):
+            raise NeedsRealRanks(f"the module or its data set trainer.{name}")
+        super().__setattr__(name, value)
+
+
+class Logged:
+    """Takes the calls of ``self.log`` in one validation, and averages them by the sizes of the batches, as Lightning does."""
+
+    def __init__(self) -> None:
+        self.batch: Any = None
+        self._sums: dict[str, float] = defaultdict(float)
+        self._samples: dict[str, int] = defaultdict(int)
+        self._metrics: dict[str, Metric] = {}
+
+    def log(self, name: str, value: Any, prog_bar: bool = False, *others: Any, **options: Any) -> None:
+        """See ``LightningModule.log``."""
+        is_mean = options.get("reduce_fx", "mean") == "mean" and options.get("on_epoch") is not False
+        if others or options.get("on_step") or not is_mean:
+            raise NeedsRealRanks(f"validation_step logs {name} in another way than as the mean of an epoch")
+        if isinstance(value, Metric):
+            self._metrics[name] = value
+            return
+        size = options.get("batch_size") or pytorch.utilities.data.extract_batch_size(self.batch)
+        self._sums[name] += float(value) * size
+        self._samples[name] += size
+
+    def means(self) -> dict[str, float]:
+        """Return the results, and reset the objects of torchmetrics."""
+        found = {name: total / self._samples[name] for name, total in self._sums.items()}
+        found |= {name: float(metric.compute()) for name, metric in self._metrics.items()}
+        for metric in self._metrics.values():
+            metric.reset()
+        return found
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """A scheduler, and when it steps."""
+
+    scheduler: Any
+    interval: str
+    frequency: int
+
+
+def configured(module: LightningModule) -> tuple[Optimizer, list[Schedule]]:
+    """Call ``configure_optimizers``, and read any of the forms that it may have for one optimizer."""
+    given: Any = module.configure_optimizers()
+    schedulers = []
+    if isinstance(given, list | tuple) and len(given) == 2 and isinstance(given[0], list):
+        given, schedulers = given
+    if isinstance(given, list | tuple) and len(given) == 1:
+        (given,) = given
+    if isinstance(given, Mapping):
+        schedulers = given.get("lr_scheduler", [])
+        given = given.get("optimizer")
+    if not isinstance(given, Optimizer):
+        raise NeedsRealRanks("configure_optimizers does not return one optimizer")
+    if not updates_last(given):
+        raise NeedsRealRanks(f"the custom optimizer {type(given).__name__} may need a closure")
+    if not isinstance(schedulers, list):
+        schedulers = [schedulers]
+    return given, [_schedule(each) for each in schedulers]
+
+
+def _schedule(given: Any) -> Schedule:
+    options = given if isinstance(given, Mapping) else {"scheduler": given}
+    schedule = Schedule(options["scheduler"], options.get("interval", "epoch"), options.get("frequency", 1))
+    follows_metric = isinstance(schedule.scheduler, ReduceLROnPlateau) or options.get("reduce_on_plateau")
+    if follows_metric or schedule.interval not in ("step", "epoch"):
+        raise NeedsRealRanks(f"{type(schedule.scheduler).__name__} follows neither steps nor epochs")
+    return schedule

@@ -1,0 +1,176 @@
+"""Costs against closed forms, budgets, stored runs, and the files of a comparison."""
+
+from __future__ import annotations
+
+import csv
+import statistics
+import warnings
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import lightning_dopt as dopt
+from lightning_dopt import cli, plans
+from lightning_dopt.comparison import Comparison, TuningWarning
+from lightning_dopt.errors import RefusalError
+from tests.support.compared import WEIGHTS, Data, Net, compared, curve
+
+pytestmark = pytest.mark.filterwarnings("ignore::lightning_dopt.comparison.TuningWarning")
+MODEL = 4 * WEIGHTS
+
+
+@pytest.mark.parametrize(
+    ("method", "message", "copies"),
+    [
+        ("ddp", MODEL, 1.5),
+        (plans.gossip(dopt.Ring()), MODEL, 2),
+        (dopt.Plan([dopt.Sync(codec=dopt.FP16(), transport="all_gather")]), MODEL / 2, 3),
+        (dopt.Plan([dopt.Sync(transport="two_phase")]), MODEL, 1.5),
+    ],
+    ids=["all-reduce", "neighbors", "all-gather", "two phases"],
+)
+def test_an_upload_counts_each_message_once(method: Any, message: float, copies: float) -> None:
+    last = curve(method, ranks=4, steps=2, count="upload")[-1]
+    assert (last["bytes"], last["sent"]) == (2 * message, 2 * message * copies)
+
+
+def test_a_budget_equals_the_steps_that_it_pays_for() -> None:
+    link = dopt.Link(1, 10)
+    run = partial(curve, plans.local_sgd(4), link=link, step_seconds=0.5)
+    expected = run(steps=19)
+    assert expected[-1]["seconds"] == pytest.approx(19 * 0.5 + 4 * link.all_reduce(MODEL, 2))
+    assert run(steps=None, bytes=4 * MODEL) == expected
+    assert run(steps=100, seconds=expected[-1]["seconds"]) == expected
+    assert run(steps=3, bytes=1e9)[-1]["step"] == 3
+
+
+def test_a_given_module_is_copied_and_gets_the_rate() -> None:
+    torch.manual_seed(0)
+    module = Net(lr=5.0)
+    weights = module.layers[0].weight.clone()
+    assert curve(module=module, lr=[0.2]) == curve(lr=[0.2])
+    assert torch.equal(module.layers[0].weight, weights)
+
+
+def test_an_ignored_rate_warns() -> None:
+    with pytest.warns(TuningWarning, match="same curve"):
+        compared(module=lambda lr: Net(), lr=[0.1, 0.2, 0.3])
+
+
+def test_a_simulation_warns_of_replicas_that_stay_apart() -> None:
+    def simulate(plan: dopt.Plan, apart: float) -> None:
+        dopt.Simulation(plan, 2, lambda rank: {"x": torch.full((4,), apart * rank)}, print, torch.optim.SGD)
+
+    with pytest.warns(UserWarning, match="init"):
+        simulate(plans.compressed_ddp(), 1.0)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        simulate(plans.compressed_ddp(), 0.0)
+        simulate(plans.gossip(), 1.0)
+
+
+SCRIPT = """
+SCALE = 1.0
+def scaled(loss):
+    return SCALE * loss
+class Module(Net):
+    def loss(self, batch):
+        return scaled(super().loss(batch))
+class Codec(dopt.TopK):
+    def pack(self, flat, seed):
+        return super().pack(flat * 1, seed)
+data = Data()
+data.path = folder / "samples.txt"
+data.features[30, 0] = 0.25
+plan = dopt.plans.compressed_ddp(dopt.ErrorFeedback(Codec(0.5)))
+compared(plan, lambda lr: Module(lr, momentum=0.0), data, lr=[0.1], steps=2, folder=folder / "out")
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "stored"),
+    [
+        ("SCALE = 1.0", "# a comment\nSCALE = 1.0", 1),
+        ("lr=[0.1]", "lr=[0.01, 0.1], seeds=2", 1),
+        ("lr=[0.1]", "lr=[0.2]", 0),
+        ("SCALE = 1.0", "SCALE = 2.0", 0),
+        ("SCALE * loss", "SCALE + loss", 0),
+        ("flat * 1", "flat * 2", 0),
+        ("Codec(0.5)", "Codec(0.4)", 0),
+        ("momentum=0.0", "momentum=0.5", 0),
+        ("= 0.25", "= 0.5", 0),
+        ("plan =", "data.path.write_text('longer')\nplan =", 0),
+        ("steps=2", "steps=3", 0),
+        ("steps=2", "steps=2, ranks=3", 0),
+        ("steps=2", "steps=2, count='upload'", 0),
+        ("steps=2", "steps=2, link=dopt.Link(1)", 0),
+        ("steps=2", "steps=2, trainer={'gradient_clip_val': 1}", 0),
+    ],
+)
+def test_a_run_is_reused_only_if_nothing_has_changed_for_it(
+    old: str, new: str, stored: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(Comparison, "save", lambda *_: None)
+    (tmp_path / "samples.txt").write_text("short")
+    for script in (SCRIPT, SCRIPT.replace(old, new)):
+        exec(script, globals() | {"__name__": "notebook", "folder": tmp_path, "Data": Data})
+    assert capsys.readouterr().err.count("(stored)") == stored
+
+
+SHARED = Net()
+
+
+@pytest.mark.parametrize(
+    ("named", "options"),
+    [
+        ("steps", {"steps": None}),
+        ("bytes", {"bytes": 1}),
+        ("ranks", {"ranks": 1}),
+        ("alpha", {"alpha": 0.1}),
+        ("lr", {"lr": 0.1}),
+        ("lr", {"lr": [0.1], "module": lambda: Net()}),
+        ("mode", {"metric": "accuracy"}),
+        ("'accuracy'", {"metric": "acuracy", "mode": "max"}),
+        ("'diloco'", {"method": "dilocco"}),
+        ("compressed_ddp", {"method": dopt.Int8()}),
+        ("start_method", {"method": "diloco_notebook"}),
+        ("max_epochs", {"trainer": {"max_epochs": 1}}),
+        ("share", {"module": lambda: SHARED}),
+        ("data", {"data": Data().train_dataloader()}),
+    ],
+)
+def test_refusals(named: str, options: dict[str, Any]) -> None:
+    with pytest.raises(RefusalError, match=named):
+        compared(**options)
+
+
+TASK = "compare --model tests.support.compared.Net --data tests.support.compared.Data -n 2 --trainer.max_steps 4"
+
+
+@pytest.mark.slow
+def test_the_command_writes_the_results_of_the_call(tmp_path: Path) -> None:
+    words = (
+        "--method ddp diloco sync_every=2 codec=int8 label=it --lr 0.05 0.2 --seeds 2 --trainer.gradient_clip_val 0.1"
+    )
+    cli.run([*TASK.split(), *words.split(), "-o", str(tmp_path)])
+    expected = compared(plans.diloco(2, codec=dopt.Int8()), lr=[0.05, 0.2], seeds=2, trainer={"gradient_clip_val": 0.1})
+    _, row = csv.DictReader((tmp_path / "table.csv").read_text().splitlines())
+    assert float(row["loss"]) == pytest.approx(statistics.mean(expected.scores("it")))
+    assert float(row["loss_std"]) == pytest.approx(statistics.stdev(expected.scores("it")))
+    assert len((tmp_path / "curves.csv").read_text().splitlines()) == 1 + 2 * 2 * 2 * 4
+    assert (tmp_path / "figure.pdf").read_bytes().startswith(b"%PDF")
+    page = (tmp_path / "report.html").read_text(encoding="utf-8")
+    assert all(cell in page for cell in expected.table()[1][0])
+    assert '"name": "Patch"' in page
+
+
+@pytest.mark.parametrize(
+    ("words", "named"),
+    [("--bytes 5Mb", "--bytes"), ("--seed 1", "--seeds"), ("--trainer.strategy diloco", "--method")],
+)
+def test_the_command_refuses(words: str, named: str) -> None:
+    with pytest.raises(cli.BadInputError, match=named):
+        cli.run([*TASK.split(), "--method", "ddp", *words.split()])
