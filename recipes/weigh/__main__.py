@@ -24,6 +24,7 @@ from .._common.errors import InputError
 from .._common.options import Options, positive, positive_float
 from . import sources
 from .model import HeadWeighing, LoRAWeighing, Weighing
+from .trusted import TrustedHead
 
 _MODELS = {
     "vision/finetune": "resnet18.a1_in1k",
@@ -43,7 +44,12 @@ def _parser() -> Options:
     add("--overwrite", action="store_true", help="replace that file")
     add("--per", choices=("file", "example"), help="what gets a weight (default: file for llm/finetune, else example)")
     add("--model", help=f"a pretrained model (defaults: {', '.join(_MODELS.values())})")
-    add("--method", choices=("sparkle", "dsoba"), default="sparkle")
+    add(
+        "--method",
+        choices=("sparkle", "dsoba", "trusted"),
+        default="sparkle",
+        help="trusted ranks labels by the loss of a head that has seen only the trusted set (default: %(default)s)",
+    )
     add("--steps", type=positive, help="the least number of steps (default: 200, and 40 for llm/finetune)")
     add("--batch_size", type=positive, help="examples in a step of a rank (default: 1024, and 4 for llm/finetune)")
     add(
@@ -66,6 +72,10 @@ def _complete(args: argparse.Namespace) -> None:
     for name in ("context", "encoding") if args.recipe == "vision/finetune" else ("image_size",):
         if getattr(args, name) is not None:
             raise InputError(f"--{name}: does not apply to {args.recipe}; leave it out")
+    if args.method == "trusted" and args.recipe == "llm/finetune":
+        raise InputError("--method trusted: needs labels, which llm/finetune does not have; use sparkle")
+    if args.method == "trusted" and args.spread:
+        raise InputError("--spread: does not apply to --method trusted; leave it out")
     args.model = os.path.expanduser(args.model or _MODELS[args.recipe])
     args.per = args.per or ("file" if args.recipe == "llm/finetune" else "example")
     args.context = args.context or 256
@@ -100,17 +110,18 @@ def _source(args: argparse.Namespace, option: str, path: str) -> sources.Source:
 def _module(args: argparse.Namespace) -> Weighing:
     given = {name: getattr(args, name) for name in ("steps", "batch_size", "spread") if getattr(args, name)}
     read = partial(_read, args)
+    head = TrustedHead if args.method == "trusted" else HeadWeighing
     if args.recipe == "vision/finetune":
-        return HeadWeighing(read, sources.ImageEncoder(args.model, args.image_size), **given)
+        return head(read, sources.ImageEncoder(args.model, args.image_size), **given)
     if args.recipe == "llm/classify":
-        return HeadWeighing(read, sources.TextEncoder(args.model, args.context), **given)
+        return head(read, sources.TextEncoder(args.model, args.context), **given)
     return LoRAWeighing(read, args.model, **given)
 
 
 def _weigh(args: argparse.Namespace) -> None:
     module = _module(args)
     trainer = Trainer(
-        strategy=module.strategy(args.method),
+        strategy="ddp" if args.method == "trusted" else module.strategy(args.method),
         accelerator=args.accelerator,
         devices=args.devices,
         num_nodes=args.num_nodes,

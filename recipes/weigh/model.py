@@ -66,7 +66,9 @@ class Weighing(BilevelModule):
         self.data, self.trusted = on_every_rank(self.trainer, self._read)
         options = (type(self).__name__, self.steps, self.batch_size, self.spread)
         if len(set(gather(self.trainer, options))) > 1:
-            raise InputError("the kind of data, --steps, --batch_size and --spread must be equal on all machines")
+            raise InputError(
+                "the kind of data, --method, --steps, --batch_size and --spread must be equal on all machines"
+            )
         self.fingerprint = hashlib.sha256("".join(item.id for item in self.data.items).encode()).hexdigest()
         shares = Shares(self.trainer, self.fingerprint, len(self.data.inputs))
         shares.training()  # refuses too little data

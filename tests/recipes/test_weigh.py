@@ -15,6 +15,8 @@ from lightning_dopt.recipes._common.data_weights import DataWeights, Item
 from lightning_dopt.recipes.llm.classify import LabeledTexts, TextClassifier
 from lightning_dopt.recipes.vision.pictures import PictureFolder
 from lightning_dopt.recipes.weigh.__main__ import main
+from lightning_dopt.recipes.weigh.sources import Source
+from lightning_dopt.recipes.weigh.trusted import TrustedHead
 from PIL import Image
 
 from lightning_dopt.export import export_checkpoint
@@ -45,7 +47,7 @@ def save_lines(file: str, table) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["sparkle", "dsoba"])
+@pytest.mark.parametrize("method", ["sparkle", "dsoba", "trusted"])
 def test_each_rank_finds_the_wrong_labels_in_its_own_file(method: str) -> None:
     first, second, *_ = WORDS
     save_bert()
@@ -131,6 +133,7 @@ def test_bad_input_is_one_line(capfd) -> None:
         "--trusted all.jsonl --out few.jsonl": "add --overwrite",
         "--trusted all.jsonl --per file": "only one file",
         "--trusted all.jsonl --image_size 8": "does not apply",
+        "--trusted all.jsonl --method trusted --spread 2": "--spread",
     }
 
     def job(rank: int) -> None:
@@ -140,6 +143,38 @@ def test_bad_input_is_one_line(capfd) -> None:
             assert message in capfd.readouterr().err.splitlines()[-1]
 
     on_ranks(job, 1)
+
+
+@pytest.mark.slow
+def test_the_trusted_head_of_two_ranks_equals_logistic_regression() -> None:
+    from sklearn.linear_model import LogisticRegression
+
+    # Unit vectors and their opposites are standardized already.
+    points = torch.nn.functional.normalize(torch.randn(12, 4))
+    features = torch.stack([points, -points], 1).flatten(0, 1)
+    labels = torch.arange(24) % 3
+
+    def source(rows: range) -> Source:
+        files = [Item(str(row), str(row), "") for row in rows[::3]]
+        return Source(files, list(rows), [str(int(labels[row])) for row in rows], [k // 3 for k in range(len(rows))])
+
+    def job(rank: int) -> list[float]:
+        data = source(range(12)), source(range(12 + 6 * rank, 18 + 6 * rank))
+        module = TrustedHead(lambda: data, lambda rows, _: features[rows], steps=60, decay=0.1)
+        trainer("ddp", 2, max_epochs=1).fit(module)
+        return module.weights()
+
+    head = LogisticRegression(C=1 / (12 * 0.1), fit_intercept=False).fit(features[12:].numpy(), labels[12:].numpy())
+    own = head.predict_proba(features[:12].numpy())[range(12), labels[:12]]
+    expected = (own / (own + (1 - own) / 2)).reshape(4, 3).mean(1)
+    for weights in on_ranks(job, 2):
+        assert weights == pytest.approx(expected, abs=1e-3)
+
+
+def test_the_trusted_head_needs_labels(capsys) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["llm/finetune", "--path", "a", "--trusted", "b", "--method", "trusted"])
+    assert "--method trusted" in capsys.readouterr().err
 
 
 def test_copies_follow_the_weights_and_no_class_vanishes() -> None:
