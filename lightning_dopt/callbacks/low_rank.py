@@ -70,6 +70,10 @@ class LowRank(Callback):
         self._restarted = 0
         self._measured_from: int | None = None
 
+    def __repr__(self) -> str:
+        # Each option that takes a codec quotes a wrong value in its refusal.
+        return "<the callback LowRank; the codec of this name is lightning_dopt.compress.LowRank>"
+
     def _options(self) -> dict[str, Any]:
         names = ("rank", "targets", "budget", "profile")
         given = {name: getattr(self, name) for name in names}

@@ -53,6 +53,14 @@ class LowRank(Compressor):
         self.unit = check_flag("LowRank", "unit", unit)
         self.transpose = check_flag("LowRank", "transpose", transpose)
 
+    def __getattr__(self, name: str) -> object:
+        # A Trainer does not check its callbacks, and only fails to find their hooks.
+        if name in ("setup", "state_key") or name.startswith("on_"):
+            raise AttributeError(
+                f"Trainer(callbacks=[{self!r}]): this is the codec of PowerSGD; the callback is lightning_dopt.callbacks.LowRank"
+            )
+        return object.__getattribute__(self, name)
+
     def factors(self, shape: Shape) -> tuple[int, int, int] | None:
         """``(a, b, r)`` of a tensor that is sent as two factors, ``None`` if it is sent whole."""
         if len(shape) < 2 or not numel(shape):

@@ -154,3 +154,15 @@ def test_messages_shrink_with_the_model(strategy: str) -> None:
     rounds = {"diloco": 2, "gossip": 4}[strategy]
     assert count < sent / rounds < 1.1 * count + 300  # a byte per element, and scales
     assert sent / rounds < 0.6 * sum(p.numel() for p in gpt().parameters())  # even though half are embeddings
+
+
+def test_the_codec_of_the_same_name_is_refused_as_a_callback():
+    options = {"accelerator": "cpu", "max_steps": 1, "logger": False, "enable_checkpointing": False}
+    with pytest.raises(AttributeError, match=r"lightning_dopt\.callbacks\.LowRank"):
+        Trainer(callbacks=[dopt.LowRank(4)], **options).fit(gpt(), DataLoader(TEXT))
+
+
+@pytest.mark.parametrize("taker", [dopt.ErrorFeedback, dopt.CompressedDDPStrategy, dopt.plans.diloco])
+def test_the_callback_is_refused_as_a_codec(taker):
+    with pytest.raises(ValueError, match=r"lightning_dopt\.compress\.LowRank"):
+        taker(codec=LowRank(4))
