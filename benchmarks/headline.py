@@ -1,4 +1,4 @@
-"""``make headline``: run what ``make run`` runs, and put its sentence, table and plot into the README and the manual's front page.
+"""``make headline``: run what ``make run`` runs, and put its result into the README and the manual.
 
 The result is stored in ``docs/_data/results/headline.json``. It holds times, so measure on a quiet machine.
 Even there they vary, and so does the loss of a hosted run. So the comparison is repeated, and the pages show the median.
@@ -26,6 +26,8 @@ from recipes import demo
 RESULT = RESULTS / "headline.json"
 PLOT = DOCS / "images" / "headline.png"
 PAGES = (DOCS.parent / "README.md", DOCS / "index.md")
+METHOD = DOCS / "measurements" / "index.md"
+"""The page with the plot and the conditions."""
 MARKED = re.compile(r"(?<=<!-- headline -->\n).*?(?=<!-- end -->)", re.DOTALL)
 COLORS = {"plain": "#7a7a7a", "outer": "#c1442e", "hosted": "#1b6ca8"}
 Result = dict[str, Any]
@@ -95,26 +97,36 @@ def plot(result: Result) -> Figure:
     return figure
 
 
-def filled(page: Path, result: Result) -> str:
-    """Return the text of a page with the headline of this result."""
-    image = os.path.relpath(PLOT, page.parent)
-    measured = os.path.relpath(DOCS / "measurements" / "slow_links.md", page.parent)
+def summary(page: Path, result: Result) -> str:
+    """Return the sentence and the table for a front page."""
+    method = Path(os.path.relpath(METHOD, page.parent)).as_posix()
     found = median(result)
     head, *rows = ("| " + " | ".join(cells) + " |" for cells in found.rows())
     table = "\n".join([head, "|---|---|---|---|", *rows])
-    block = f"""
+    return f"""
 **{found.sentence()}**
-{spread(result)}
+{spread(result)} Each machine is one CPU core, and DDP's time on the link is computed ([method]({method}#the-headline)).
 
 {table}
 
-![Final validation loss against training time, for one machine and for two hosted machines]({image})
+"""
 
-<small>Measured by `{result["command"]}` on {result["cores"]} CPU cores, with the sources of Python {result["python"]} as text. \
-{found.conditions().replace("slow_link", "`slow_link`")} \
-[Measurements]({measured}) has other models.</small>
+
+def conditions(result: Result) -> str:
+    """Return the plot, and how it was measured."""
+    return f"""
+`{result["command"]}` has measured [the table of the front page](../index.md) on {result["cores"]} CPU cores, \
+with the sources of Python {result["python"]} as text.
+{median(result).conditions().replace("slow_link", "`slow_link`")}
+
+![Final validation loss against training time, for one machine and for two hosted machines](../images/{PLOT.name})
 
 """
+
+
+def filled(page: Path, result: Result) -> str:
+    """Return the text of a page with its part of this result."""
+    block = conditions(result) if page == METHOD else summary(page, result)
     return MARKED.sub(lambda _: block, page.read_text())
 
 
@@ -127,7 +139,7 @@ def main() -> None:
         RESULT.write_text(json.dumps(measure(options, given.repeats)) + "\n")
     result = json.loads(RESULT.read_text())
     plot(result).savefig(PLOT, dpi=130)
-    for page in PAGES:
+    for page in (*PAGES, METHOD):
         page.write_text(filled(page, result))
 
 

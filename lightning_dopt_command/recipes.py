@@ -33,13 +33,21 @@ _PACKAGES = {
 }
 """What to install for each module that recipes import."""
 _FIRST = {
-    "dopt fit -c llm/finetune": "fine-tune a language model on your texts or chats, whole or with LoRA",
+    "dopt fit -c llm/finetune": "fine-tune a language model on texts or chats, whole or with LoRA",
+    "dopt fit -c llm/finetune_split": "the same with its layers divided between machines",
     "dopt fit -c vision/finetune": "fine-tune a pretrained timm model on your images",
     "dopt fit -c llm/pretrain": "pre-train the architecture of a language model on your texts",
     "dopt fit -c llm/classify": "fine-tune a classifier of texts",
     "dopt fit -c llm/private": "fine-tune LoRA adapters with differential privacy",
     "dopt fit -c vision/mlp": "the smallest task, to try any --trainer.strategy",
     "dopt recipes run demo": "compare slow_link with DDP on this machine",
+}
+_PAPERS = {
+    "dopt recipes run row_stochastic": "gossip between ranks with different amounts of data",
+    "dopt recipes run clapping": "compressed messages between the stages of a pipeline",
+    "dopt recipes run crnet": "a transformer of low-rank differences between its blocks",
+    "dopt recipes run sparkle": "decentralized bilevel optimization on non-IID data",
+    "dopt recipes run dsoba": "the same with plain gossip",
 }
 _GROUPS = {
     "llm": "language models under each family of methods",
@@ -135,6 +143,8 @@ def _overview() -> str:
         [
             "Begin with one of these. `dopt recipes copy llm/finetune` copies a recipe to edit it.",
             indent(_listed(_FIRST), "  "),
+            "These test the claims of the five founding papers.",
+            indent(_listed(_PAPERS), "  "),
             "Groups, mostly of recipes for single papers: `dopt recipes GROUP` lists one, `--all` all.",
             indent(_listed({group: f"{counts[group]:>2}  {about}" for group, about in _GROUPS.items()}), "  "),
         ]

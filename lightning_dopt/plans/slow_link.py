@@ -49,8 +49,8 @@ def slow_link(
     Args:
         sync_every: Optimizer steps between two sends of one fragment, at least 1. ``"adaptive"`` follows the link, or
             is 8 if another option fixes the rounds.
-        fragments: Number of fragments, of about equal size; ``None`` means 2, or 1 if ``sync_every`` is 1. A model may have
-            fewer tensors than fragments.
+        fragments: Number of fragments, of about equal size. Rounds that follow the link have 4. In fixed rounds, ``None``
+            means 2, or 1 if ``sync_every`` is 1. A model may have fewer tensors than fragments.
         overlap: Optimizer steps that a message may take, below ``sync_every``; ``None`` means three eighths of ``sync_every``,
             rounded down. 0 waits for each message.
         bits: Bits per parameter, 4 or 1; ``None`` means 4.

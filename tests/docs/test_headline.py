@@ -15,7 +15,7 @@ from recipes._common.demo_machines import Training
 from tests.support.virtual_store import run_virtually
 
 
-@pytest.mark.parametrize("page", headline.PAGES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", [*headline.PAGES, headline.METHOD], ids=["README", "index", "method"])
 def test_the_headline_is_not_stale(page):
     result = json.loads(headline.RESULT.read_text())
     assert result["command"] == "make run"
