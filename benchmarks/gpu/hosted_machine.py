@@ -8,6 +8,7 @@ import importlib
 import json
 import logging
 import tempfile
+import threading
 import time
 import warnings
 from collections.abc import Callable
@@ -18,9 +19,11 @@ from unittest import mock
 import lightning as L  # noqa: N812
 import torch
 from torch import Tensor, nn
+from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_dopt as dopt
 from lightning_dopt._utils.tensors import synchronize
+from lightning_dopt.sites.sender import OfferSender
 from lightning_dopt.strategies.machine.rounds import SiteRounds
 
 MOCK = "far"
@@ -98,8 +101,10 @@ def paced(device: str, seconds: float, steps: int, strategy: str) -> dict[str, A
         rounds.append(machine.site.history.round.period)
         follow(machine, state)
 
+    # A plain list would count as each machine's own data, for which the run waits on purpose.
+    same_data = DataLoader(TensorDataset(torch.randn(10 * steps, 2)))
     with mock.patch.object(SiteRounds, "_follow", note_round):
-        _trainer(device, strategy, steps).fit(module, [0] * 10 * steps)
+        _trainer(device, strategy, steps).fit(module, same_data)
     weights = b"".join(weight.detach().cpu().numpy().tobytes() for weight in module.parameters())
     speed = (len(module.began) - 1) / (module.began[-1] - module.began[0])
     return {"speed": speed, "round": max(rounds), "hash": hashlib.sha256(weights).hexdigest()}
@@ -185,18 +190,30 @@ def arithmetic(device: str, width: int, offload: bool) -> dict[str, float]:
     waited = []
     marks = {}
     sync = SiteRounds._sync
+    encode = OfferSender._encode
+    timed = threading.Lock()
+
+    def encode_after_sync(*arguments: Any) -> Any:
+        """Training does not wait for this, but the time of the process would include its beginning."""
+        with timed:
+            return encode(*arguments)
 
     def timed_sync(machine: SiteRounds, on_leader: Any) -> None:
         marks[module.global_step] = copied[0]
         synchronize(module.device)
-        began = clock()
-        sync(machine, on_leader)
-        if first <= module.global_step < first + ROUND:
-            waited.append(clock() - began)
+        with timed:
+            began = clock()
+            sync(machine, on_leader)
+            if first <= module.global_step < first + ROUND:
+                waited.append(clock() - began)
         if module.global_step >= first + ROUND:
             raise KeyboardInterrupt  # the last rounds are not measured
 
-    with tempfile.TemporaryDirectory() as folder, mock.patch.object(SiteRounds, "_sync", timed_sync):
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        mock.patch.object(SiteRounds, "_sync", timed_sync),
+        mock.patch.object(OfferSender, "_encode", encode_after_sync),
+    ):
         trainer = _trainer(device, _long_rounds(folder, offload), 3 * ROUND)
         with suppress(SystemExit):
             trainer.fit(module, [0] * 1000)

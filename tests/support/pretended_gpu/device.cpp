@@ -47,12 +47,18 @@ void drain(std::atomic<int64_t>& count) {
   queue::wait(queue::reach(queue::current));
 }
 
+// CUDA's allocator keeps freed memory. So the time in which the system takes pages back is no work of the host.
+void release(void* p) {
+  Inside within;
+  queue::release(p);
+}
+
 struct Memory final : c10::Allocator {
   c10::DataPtr allocate(size_t n) override {
     void* p = n ? queue::allocate(n) : nullptr;
-    return {p, p, &queue::release, ONLY};
+    return {p, p, &release, ONLY};
   }
-  c10::DeleterFnPtr raw_deleter() const override { return &queue::release; }
+  c10::DeleterFnPtr raw_deleter() const override { return &release; }
   void copy_data(void* to, const void* from, size_t n) const override { memcpy(to, from, n); }
 } memory;
 
