@@ -11,6 +11,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.optim import lr_scheduler
 from torch.utils import data
 
+from lightning_dopt import SlowLinkStrategy
+from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.sites.features.outcome.observations import Report
 from lightning_dopt.sites.features.untrained import Untrained
 from lightning_dopt.sites.model import read_model
@@ -242,6 +244,48 @@ def test_a_late_machine_applies_each_hook_of_an_epoch_once_however_old_the_store
     _, late = hosted(script, tmp_path, late=60)
     assert late.batches[0].epoch == 2
     assert late.result["hooks"] == 8
+
+
+class Classifier(LightningModule):
+    STEPS = 96
+
+    def __init__(self):
+        super().__init__()
+        layers = torch.nn.Linear(16, 64), torch.nn.LayerNorm(64), torch.nn.ReLU(), torch.nn.Linear(64, 6)
+        self.net = torch.nn.Sequential(*layers)
+
+    def training_step(self, batch):
+        return torch.nn.functional.cross_entropy(self.net(batch[0]), batch[1])
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.AdamW(self.parameters())
+        scheduler = lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=self.STEPS)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
+@slow
+@pytest.mark.parametrize("control_variates", [False, True])
+def test_an_outvoted_class_is_named_and_the_advice_helps(tmp_path, control_variates):
+    def script(machine):
+        """Only the last of five machines has the last class."""
+        seed_everything(0)
+        centers = 0.7 * torch.randn(6, 16)
+        module = Classifier()
+        torch.manual_seed(machine.number)
+        labels = torch.full((2000,), 5) if machine.number == 4 else torch.randint(5, (2000,))
+        inputs = centers[labels] + torch.randn(2000, 16)
+        strategy = SlowLinkStrategy(outer=BoundedNesterov(control_variates=control_variates))
+        loader = data.DataLoader(data.TensorDataset(inputs, labels), 16, shuffle=True)
+        machine.trainer(strategy=strategy, max_steps=module.STEPS).fit(module, loader)
+        return (module.net(inputs).argmax(1) == labels).float().mean()
+
+    outcomes = hosted(script, tmp_path, machines=5)
+    if control_variates:
+        assert all(outcome.result > 0.7 and not findings(outcome) for outcome in outcomes)
+    else:
+        assert outcomes[4].result < 0.2
+        assert all(findings(outcome) == {"unlearned"} for outcome in outcomes)
+        assert "has not learned the data of machine machine4" in outcomes[0].said
 
 
 @slow
