@@ -207,6 +207,7 @@ nav:
           - Without Lightning: components/bare_torch.md
           - Architecture: architecture.md
       - Experiments:
+          - Compare your method with baselines: guides/compare_methods.md
           - Run experiments: methods/experiments.md
           - slow_link, DiLoCo and DDP: notebooks/diloco.ipynb
           - Gossip on non-IID data: notebooks/gossip.ipynb
@@ -260,6 +261,7 @@ nav:
           - GPUs: reference/gpus.md
           - Linux, Windows and macOS: reference/systems.md
           - Check your GPU: notebooks/gpu_check.ipynb
+          - Comparisons: reference/compare.md
           - The planner: reference/planner.md
           - Privacy: reference/privacy.md
       - Strategies, plans, data: reference/api.md

@@ -146,8 +146,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
             run(arguments)
         else:
-            print(text)
-        sys.stdout.flush()
+            terminal.write(f"{text}\n")
+        terminal.write("")  # a flush at the exit would print its error
     except BadInputError as error:
         program = "dopt"
         if words and words[0] in COMMANDS:

@@ -17,6 +17,7 @@ from typing_extensions import override
 from lightning_dopt._utils.checks import similar
 from lightning_dopt.cli import names
 from lightning_dopt.cli.parsers import OneLine, count
+from lightning_dopt.cli.report_page.settings import world_size_of
 from lightning_dopt.cli.training import DoptCLI, refusals_in_one_line
 from lightning_dopt.comm import Link
 from lightning_dopt.comparison import api
@@ -41,8 +42,8 @@ def compare(arguments: Sequence[str]) -> str:
         fit = _Configuration(LightningModule, subclass_mode_model=True, args=["fit", *of_fit])
         methods = _methods(options.pop("method"), fit.options["strategy"])
         options["link"] = Link(options.pop("mbit"), options.pop("ms"))
-        if isinstance(fit.options["devices"], int) and fit.options["devices"] > 1:
-            options.setdefault("ranks", fit.options["devices"] * fit.options["num_nodes"])
+        if (ranks := world_size_of(fit.options) or 1) > 1:
+            options.setdefault("ranks", ranks)
         if not options.keys() & {"steps", "bytes", "seconds"} and fit.options["max_steps"] > 0:
             options["steps"] = fit.options["max_steps"]
         module = _Module(fit.config["fit"].model)
@@ -107,7 +108,7 @@ class _Module:
             if name is None:
                 raise BadInputError(f"--lr: {config.class_path} needs an argument lr or learning_rate")
             config.init_args[name] = lr
-        return _module_parser().make(Namespace(model=config)).model
+        return _module_parser().make(Namespace(model=config)).model  # type: ignore[no-untyped-call]
 
 
 @cache
@@ -144,7 +145,9 @@ def _methods(groups: list[list[str]], configured: Any) -> dict[str, Any]:
         label = options.pop("label", " ".join([name, *words]))
         if label in methods:
             raise BadInputError(f"--method {label}: is given twice; remove one, or add label=NAME")
-        methods[label] = configured if name == "config" and not options else _strategy(name, options)
+        if name == "config" and (options or configured in (None, "auto")):
+            raise BadInputError("--method config: needs a trainer.strategy in the configuration, and takes no options")
+        methods[label] = configured if name == "config" else _strategy(name, options)
     return methods
 
 
@@ -157,7 +160,8 @@ def _strategy(name: str, options: dict[str, str]) -> Any:
     try:
         return parser.make(parser.parse_args(names.options(words)))[names.STRATEGY]
     except BadInputError as error:
-        raise BadInputError(f"--method {name}: {str(error).removeprefix(f'{names.STRATEGY}: ')}") from error
+        message = re.sub(r"^trainer.strategy: |Problem with given class_path '.*?': ", "", str(error))
+        raise BadInputError(f"--method {name}: {message.replace('mean --', 'mean ')}") from error
 
 
 def _bytes(text: str) -> float:

@@ -25,7 +25,7 @@ _TRAINER_OPTIONS = (
     "accumulate_grad_batches",
     "use_distributed_sampler",
 )
-_TRAINER_VALUES = {"accelerator": ("cpu",), "precision": (32, "32", "32-true"), "callbacks": (None, [])}
+_TRAINER_VALUES: dict[str, Any] = {"accelerator": ("cpu",), "precision": (32, "32", "32-true"), "callbacks": (None, [])}
 _STRATEGY_VALUES = {"evaluate": "consensus", "pace": None, "leave_out": 0, "patience": None, "on_lost_peer": "end"}
 _LIBRARIES = ("torch", "torchmetrics", "lightning", "pytorch_lightning", "lightning_fabric")
 

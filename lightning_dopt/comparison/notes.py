@@ -19,7 +19,7 @@ COUNTS = {
 def notes(runs: Runs, result: Sweep) -> Iterator[str]:
     """Say what was run, and how its costs were counted."""
     task = runs.task
-    data = f"the partition {task.partition}" if task.partition else "the data divided as in a fit"
+    data = f"the partition {task.partition}" if task.partition else "the default partition"
     if task.partition == "dirichlet":
         data += f" (alpha={task.alpha:g})"
     yield f"{task.ranks} ranks with {data}, and a budget of {runs.budget}."

@@ -28,6 +28,7 @@ class Comparison(Sweep):
     """Sentences about the task, and about how costs are counted."""
     descriptions: dict[str, str] = field(default_factory=dict)
     """The plan or the strategy of each method."""
+    _digits = 4  # the losses of language models differ in the third decimal
 
     @override
     def table(self, *also: str) -> tuple[list[str], list[list[str]]]:
@@ -53,8 +54,11 @@ class Comparison(Sweep):
                 axes.set_xscale("log", nonpositive="mask")
         if _is_wide([y for line in panels[0].lines for y in line.get_ydata()]):
             panels[0].set_yscale("log")
+            panels[0].yaxis.set_major_formatter("{x:g}")
+            panels[0].yaxis.set_minor_formatter(_minor_label)
         figure.legend(handles=list(panels[0].lines), loc="outside upper center", ncols=3, frameon=False)
-        caption = " ".join([f"Mean and range of {len(self.seeds)} seed(s).", *self.notes, *self._cautions()])
+        seeds = "One seed." if len(self.seeds) == 1 else f"Mean and range of {len(self.seeds)} seeds."
+        caption = " ".join([seeds, *self.notes, *self._cautions()])
         figure.supxlabel(textwrap.fill(caption, 190), fontsize=8)
         return figure
 
@@ -111,6 +115,11 @@ class Comparison(Sweep):
 def _is_wide(values: Sequence[float]) -> bool:
     """Return whether values need a logarithmic axis."""
     return bool(values) and 0 < 10 * min(values) < max(values)
+
+
+def _minor_label(value: float, position: int) -> str:
+    """Label a logarithmic axis at 2 and 5 too."""
+    return f"{value:g}" if f"{value:e}"[0] in "25" else ""
 
 
 def _can_write(file: Path, package: str) -> bool:

@@ -40,11 +40,12 @@ def prepare(task: Task, lr: float | None) -> str:
 
 
 def task_hash(task: Task, lr: float | None, folder: Path) -> str:
-    """Hash the arguments, the data sets with their first batches, and the files that the data's attributes name."""
+    """Hash the arguments, the data sets with their first batches, and the files that attributes name."""
     found: list[Any] = [str(Fingerprint(task))]
     trainer = SimulatedTrainer(Job(replace(task, ranks=1), None, lr, 0, 1), 0)
     source = trainer.owners[0]
-    found += _named_files(source, folder)
+    for owner in trainer.owners:
+        found += _named_files(owner, folder)
     # Data that only real ranks can load are known by their arguments and files.
     with suppress(NeedsRealRanks), without_collectives():
         for owner in trainer.owners:

@@ -47,6 +47,7 @@ class Sweep:
     score: Callable[[Sequence[Point]], float] | None = None
     limits: Grid = field(default_factory=dict)
     trials: list[Trial] = field(default_factory=list)
+    _digits = 3
 
     def runs(self, method: str, setting: Setting | None = None) -> list[Trial]:
         """Return a method's runs with a setting, by default its best one."""
@@ -121,7 +122,7 @@ class Sweep:
         for method in self.grids:
             runs = self.runs(method)
             row = [method, *(self._best_value(method, axis) for axis in axes)]
-            row.append(spread.cell(["diverged" if run.diverged else self.score_of(run) for run in runs]))
+            row.append(spread.cell(["diverged" if run.diverged else self.score_of(run) for run in runs], self._digits))
             for name in also:
                 row.append(spread.cell(["-" if run.diverged else run.curve[-1].get(name, "-") for run in runs]))
             if has_diverged:

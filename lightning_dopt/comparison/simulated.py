@@ -93,7 +93,9 @@ class ModuleSimulation(Simulation):
     def _check(self) -> None:
         first = self.ranks[0]
         engine = self.engines[0]
-        if len({(len(rank.loader), len(rank.val_loader.dataset)) for rank in self.ranks}) > 1:
+        if len({rank.validation_hash() for rank in self.ranks}) > 1:
+            raise NeedsRealRanks("each rank validates its own samples")
+        if len({len(rank.loader) for rank in self.ranks}) > 1:
             raise NeedsRealRanks("the ranks' loaders differ in length")
         if engine.passes == 2 and first.trainer.accumulate_grad_batches > 1:
             raise NeedsRealRanks("the plan takes two passes with accumulated gradients")

@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from lightning_dopt._utils.patch import ignore, kept_modes, patch, patched
 from lightning_dopt.checkpoints.resumable_loader import SeededLoader
 from lightning_dopt.checkpoints.rng import RandomStream
+from lightning_dopt.comparison.fingerprint import Fingerprint
 from lightning_dopt.comparison.limits import NeedsRealRanks, check_hooks, unchanged, without_collectives
 from lightning_dopt.comparison.simulated_trainer import Logged, SimulatedTrainer, configured
 from lightning_dopt.comparison.task import BATCH, EPOCH, VALIDATION, Job, seed_all
@@ -52,6 +53,8 @@ class SimulatedRank:
             raise NeedsRealRanks("the optimizer lacks some trainable parameters")
         if any(nn.parameter.is_lazy(p) or not p.is_cpu for p in self.module.parameters()):
             raise NeedsRealRanks("the module has parameters that are lazy or not on the CPU")
+        if any(isinstance(part, nn.SyncBatchNorm) for part in self.module.modules()):
+            raise NeedsRealRanks("the module has a SyncBatchNorm")
         sampler = self.val_loader.sampler
         if isinstance(sampler, DistributedSampler) or len(sampler) != len(self.val_loader.dataset):
             raise NeedsRealRanks("each rank validates its own samples")
@@ -113,17 +116,22 @@ class SimulatedRank:
         if self._epoch is None:
             self.trainer.current_epoch += 1
 
+    def validation_hash(self) -> str:
+        """Hash the size and the first batch of the validation data."""
+        seed_all(self.seed, VALIDATION)
+        return str(Fingerprint(len(self.val_loader.dataset), next(iter(self.val_loader))))
+
     def validate(self) -> dict[str, float]:
         """Return the metrics of the module's present weights."""
         module = self.module
-        logged = Logged()
+        logged = Logged(module)
         step = _with_index(module.validation_step)
         log_dict = type(module).log_dict.__get__(module)
         with self._running(), torch.no_grad(), kept_modes(module), patched(module, log=logged.log, log_dict=log_dict):
             seed_all(self.seed, VALIDATION)
             module.eval()
             # Only one rank validates, so the others would miss a change.
-            with unchanged(module, "validation_step", whole=True):
+            with unchanged(module, "validation_step", whole=True), self.trainer.for_all_ranks():
                 for index, batch in enumerate(self.val_loader):
                     logged.batch = batch
                     step(batch, index)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
@@ -40,6 +41,15 @@ class SimulatedTrainer:
         for owner in self.owners:
             owner.trainer = self
 
+    @contextmanager
+    def for_all_ranks(self) -> Iterator[None]:
+        """Within the block, this rank stands for all, so nothing may depend on its number."""
+        hidden = {name: vars(self).pop(name) for name in ("global_rank", "local_rank", "is_global_zero")}
+        try:
+            yield
+        finally:
+            vars(self).update(hidden)
+
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("__"):
             raise AttributeError(name)
@@ -54,7 +64,8 @@ class SimulatedTrainer:
 class Logged:
     """Takes the calls of ``self.log`` in one validation, and averages them by the sizes of the batches, as Lightning does."""
 
-    def __init__(self) -> None:
+    def __init__(self, module: LightningModule) -> None:
+        self._of_training = {id(part) for part in module.modules() if isinstance(part, Metric) and part.update_called}
         self.batch: Any = None
         self._sums: dict[str, float] = defaultdict(float)
         self._samples: dict[str, int] = defaultdict(int)
@@ -65,6 +76,8 @@ class Logged:
         is_mean = options.get("reduce_fx", "mean") == "mean" and options.get("on_epoch") is not False
         if others or options.get("on_step") or not is_mean:
             raise NeedsRealRanks(f"validation_step logs {name} in another way than as the mean of an epoch")
+        if id(value) in self._of_training:
+            raise NeedsRealRanks(f"training and validation share the metric {name}")
         if isinstance(value, Metric):
             self._metrics[name] = value
             return

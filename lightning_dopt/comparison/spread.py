@@ -53,23 +53,23 @@ def deviation(values: Sequence[float]) -> float | None:
     return statistics.stdev(values)
 
 
-def cell(values: Sequence[str | float | None]) -> str:
+def cell(values: Sequence[str | float | None], digits: int = 3) -> str:
     """Return one cell from its values for each seed: mean and standard deviation, or the value that all seeds agree on."""
     numbers = [float(value) for value in values if value is not None and not isinstance(value, str)]
     if len(numbers) < len(values):
         words = [_written(value) for value in values]
         return words[0] if len(set(words)) == 1 else " / ".join(words)
-    mean = _written(sum(numbers) / len(numbers))
+    mean = _written(sum(numbers) / len(numbers), digits)
     spread = deviation(numbers)
     if not spread:
         return mean
     return f"{mean} ± {_written(spread) if spread >= 10 else format(spread, '.2g')}"
 
 
-def _written(value: str | float | None) -> str:
+def _written(value: str | float | None, digits: int = 3) -> str:
     if value is None or isinstance(value, str):
         return value or ""
-    return f"{value:,.0f}" if 100 <= abs(value) < 1e10 else f"{value:.3g}"
+    return f"{value:,.0f}" if 100 <= abs(value) < 1e10 else f"{value:.{digits}g}"
 
 
 def aligned(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

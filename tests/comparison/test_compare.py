@@ -116,7 +116,7 @@ def test_a_run_is_reused_only_if_nothing_has_changed_for_it(
     monkeypatch.setattr(Comparison, "save", lambda *_: None)
     (tmp_path / "samples.txt").write_text("short")
     for script in (SCRIPT, SCRIPT.replace(old, new)):
-        exec(script, globals() | {"__name__": "notebook", "folder": tmp_path, "Data": Data})
+        exec(script, globals() | {"__name__": "notebook", "folder": tmp_path})
     assert capsys.readouterr().err.count("(stored)") == stored
 
 
@@ -147,7 +147,32 @@ def test_refusals(named: str, options: dict[str, Any]) -> None:
         compared(**options)
 
 
-TASK = "compare --model tests.support.compared.Net --data tests.support.compared.Data -n 2 --trainer.max_steps 4"
+@pytest.mark.slow
+def test_the_files_of_a_method_that_always_diverges(tmp_path: Path) -> None:
+    compared(lr=[1e30], folder=tmp_path)
+    assert (tmp_path / "table.csv").read_text().splitlines()[1] == "it,1e+30,False,1,1"
+    assert "it (diverged)" in (tmp_path / "report.html").read_text(encoding="utf-8")
+
+
+@pytest.mark.slow
+def test_the_script_of_the_guide(monkeypatch: pytest.MonkeyPatch) -> None:
+    page = Path(__file__).parents[2] / "docs/guides/compare_methods.md"
+    text = page.read_text(encoding="utf-8")
+    script = text.partition("```python no-run\n")[2].partition("```")[0]
+    assert len(script.splitlines()) <= 30
+    whole = dopt.compare
+    short = {"steps": 8, "lr": [0.4], "seeds": 1, "validations": 1, "folder": None}
+    monkeypatch.setattr(dopt, "compare", lambda *arguments, **options: whole(*arguments, **options | short))
+    names: dict[str, Any] = {"__name__": "guide"}
+    exec(script, names)
+    assert len(names["result"].trials) == 6
+    for trial in names["result"].trials:
+        (row,) = (line for line in text.splitlines() if line.startswith(f"{trial.method}  "))
+        assert f" {10 * trial.curve[-1]['bytes']:,.0f} " in row
+        assert trial.curve[-1]["loss"] < 2.25  # guessing has 2.3
+
+
+TASK = "compare --model tests.support.compared.Net --data tests.support.compared.Data --trainer.devices 2 --trainer.max_steps 4"
 
 
 @pytest.mark.slow

@@ -92,6 +92,11 @@ def on_plateau(module: Net) -> dict[str, Any]:
     return {"optimizer": optimizer, "lr_scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)}
 
 
+class OwnValidation(Data):
+    def setup(self, stage: str) -> None:
+        self.features += self.trainer.global_rank
+
+
 class Custom(torch.optim.SGD):
     pass
 
@@ -112,6 +117,9 @@ class Custom(torch.optim.SGD):
         ("torch.distributed", {"module": doing(lambda self: dist.barrier())}),
         ("validation_step", {"module": doing(lambda self: setattr(self, "lr", 7), "validation_step")}),
         ("worst", {"module": doing(lambda self: self.log("worst", 1.0, reduce_fx="max"), "validation_step")}),
+        ("global_rank", {"module": doing(lambda self: self.global_rank, "validation_step")}),
+        ("accuracy", {"module": doing(lambda self: self.accuracy(torch.eye(3), torch.arange(3)))}),
+        ("own samples", {"data": OwnValidation()}),
         ("precision", {"trainer": {"precision": "bf16-mixed"}}),
         ("evaluate", {"method": dopt.GossipStrategy(evaluate="local")}),
         ("AsyncGossipStrategy", {"method": "async_gossip"}),

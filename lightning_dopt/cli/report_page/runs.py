@@ -34,7 +34,7 @@ class Options:
     """Number of trained parameters of runs that do not tell."""
     world_size: int | None = None
     """World size of runs that do not tell."""
-    group_seeds: bool = field(default=False, kw_only=True)
+    group_seeds: bool = field(default=False, kw_only=True, repr=False)
     """Whether runs that differ only in their seed become one."""
 
 

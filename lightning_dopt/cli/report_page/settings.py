@@ -56,7 +56,7 @@ def settings(folder: Path) -> Settings:
         strategy = str(given)
     experiment = {key: repr(value) for key, value in hparams.items() if key != "comm_report"}
     experiment |= {f"config/{key}": repr(config[key]) for key in ("model", "data") if key in config}
-    world_size = _count(logged.get("world_size")) or _world_size(trainer)
+    world_size = _count(logged.get("world_size")) or world_size_of(trainer)
     options = dict(_flat({"config": config, "hparams": hparams}, ""))
     seeds = {name: value for name, value in options.items() if _SEED.search(name)}
     others = frozenset(item for item in options.items() if item[0] not in seeds and not _PLACE.search(item[0]))
@@ -95,7 +95,8 @@ def _count(value: Any) -> int | None:
     return int(value) if str(value).isdecimal() else None  # "auto" is not known here
 
 
-def _world_size(trainer: dict[str, Any]) -> int | None:
+def world_size_of(trainer: dict[str, Any]) -> int | None:
+    """Return the number of ranks that the options of a Trainer name, if they do."""
     devices: Any = trainer.get("devices")
     each = len(devices) if isinstance(devices, list) else _count(devices)
     return None if each is None else each * (_count(trainer.get("num_nodes")) or 1)

@@ -170,7 +170,7 @@ def test_tensorboard(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("logs/none", "logs/none: no such folder"),
+        ("logs/none", r"logs[/\\]none: no such folder"),
         ("empty", "empty: no metrics.csv or TensorBoard events in it"),
         (
             "logs/ddp --val accuracy --train x",

@@ -1,6 +1,8 @@
 """Logs that were saved again, cut off, broken or resumed, and runs that must not be ranked against each other."""
 
 import gzip
+import os
+import re
 import warnings
 
 import pytest
@@ -88,7 +90,7 @@ def test_a_damaged_row_costs_a_warning(content, said, tmp_path):
 def test_a_bad_file_costs_a_warning(name, content, tmp_path):
     write(tmp_path / "good/metrics.csv", LOG)
     write(tmp_path / name, content)
-    with pytest.warns(UserWarning, match=name):
+    with pytest.warns(UserWarning, match=name.replace("/", re.escape(os.sep))):
         assert list(map(numbers, runs([tmp_path]))) == [CLEAN]
 
 
