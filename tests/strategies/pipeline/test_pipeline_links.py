@@ -371,6 +371,21 @@ def test_masks_are_alike_in_every_schedule_and_while_a_batch_is_repeated() -> No
 # ---------------------------------------------------------------------- an experiment
 
 
+@pytest.mark.parametrize(
+    ("link", "count"),
+    [
+        (Clapping("FC", 0.5, clapping.CODECS["top"]), 1),
+        (Clapping("FC", 0.03, clapping.CODECS["top"]), 0),
+        (Clapping("FU", 0.5, clapping.CODECS["top"]), 0),
+        (Clapping("FC", 1.0, Int4()), 0),
+    ],
+    ids=str,
+)
+def test_fc_warns_if_its_buffer_cannot_follow(link: Clapping, count: int, recwarn: pytest.WarningsRecorder) -> None:
+    link.encode(torch.randn(8, 32, generator=torch.Generator().manual_seed(0)), {}, MessageInfo(0))
+    assert sum("probability" in str(warning.message) for warning in recwarn) == count
+
+
 @pytest.mark.slow
 def test_what_the_links_do_to_training() -> None:
     """Teacher and student on four ranks, a tenth of each row sent, equal seeds: none < FU < FC < direct.

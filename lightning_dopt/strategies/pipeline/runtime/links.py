@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -22,6 +23,8 @@ from .lazy import Batch, LazyLoader
 
 Memory = dict[int, Tensor]
 """State of one end of a link, by micro-batch or by sample."""
+_MOST_STALE = 0.2
+"""Clapping-FC warns above this share. In the recipe ``clapping`` it fails at about 0.4, and learns at 0.04."""
 
 
 @dataclass(frozen=True)
@@ -160,7 +163,8 @@ class Clapping(Link):
     Args:
         variant: ``"FU"``: the first message of a new batch is not compressed. ``"FC"``: it is compressed like all others,
             relative to the buffer of the last batch.
-        probability: Probability of a new batch, in (0, 1]; about 0.5 is suggested for ``"FU"``, small ones for ``"FC"``.
+        probability: Probability of a new batch, in (0, 1]; about 0.5 is suggested for ``"FU"``. ``"FC"`` needs a fine codec,
+            or a probability near 0.03 and a small learning rate. It warns if its first message shows that it has neither.
         codec: The compressor.
         init: The very first message, and the first after a change of shape: ``"dense"``, or with ``"FC"`` also ``"zero"``: it is
             compressed relative to zeros.
@@ -199,11 +203,28 @@ class Clapping(Link):
     def message(self, x: Tensor, memory: Memory, info: MessageInfo) -> Tensor:
         """``C(x - xh)``, or ``x`` itself."""
         x = x.detach()
+        if self.variant == "FC" and not memory:
+            self._warn_if_stale(x, info.seed)
         if self._is_dense(tuple(x.shape), memory, info):
             return as_bytes(x)
         held = memory.get(info.microbatch)
         known = held is not None and held.shape == x.shape
         return self.codec.encode(x - held if known and held is not None else x, info.seed)
+
+    def _warn_if_stale(self, x: Tensor, seed: int) -> None:
+        """Warn if batches change faster than the buffer can follow. A codec's own bound is too pessimistic to tell."""
+        x = x.to(wide(x.dtype))
+        error = -x.contiguous()
+        self.codec.decode_add(self.codec.encode(x, seed), error, _scale(self.codec, x.shape), seed)
+        lost = float((error.square().sum() / x.square().sum()).clamp(max=1))
+        # The k-th message of a batch leaves lost ** k of the squared error, and k has a geometric distribution.
+        stale = self.probability * lost / (1 - lost + self.probability * lost)
+        if stale > _MOST_STALE:
+            warnings.warn(
+                f"Clapping('FC', probability={self.probability:g}): batches change faster than {self.codec!r} can send them, "
+                "so training may not converge; lower probability and the learning rate, or use a finer codec or 'FU'",
+                stacklevel=1,
+            )
 
     def decode(self, payload: Tensor, spec: Spec, memory: Memory, info: MessageInfo) -> Tensor:
         """Return ``xh`` after the update."""
