@@ -109,7 +109,7 @@ def clapping_one_pass() -> Table:
         rows.append(
             [name, f"{mean(losses):.3f} ({min(losses):.3f} to {max(losses):.3f})", f"{100 * seen:.0f} %", round(steps)]
         )
-    command = "dopt recipes run clapping --one-pass"
+    command = "dopt recipes run clapping --one-pass --lr 0.003 --p 0.5"
     return Table(["link", "loss", "text seen", "steps"], rows, command, "CPU", "mean and range of three seeds")
 
 

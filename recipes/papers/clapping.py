@@ -1,7 +1,7 @@
 """``dopt recipes run clapping``: Clapping beside AQ-SGD and direct compression in a pipeline: error, bytes and memory.
 
 It trains a tanh network 32-32-32-32-1 to imitate another one with larger
-weights: 1024 inputs from a normal distribution, noise of 0.05 on the labels, batches of 32, SGD at 0.05 with momentum 0.9 (and as
+weights: 1024 inputs from a normal distribution, noise of 0.05 on the labels, batches of 32, SGD with momentum 0.9 (and as
 much dampening), one stage per layer in one process. Both directions are compressed, with a tenth of each row or with three
 levels. Methods, with the probability of a new batch:
 
@@ -10,21 +10,24 @@ levels. Methods, with the probability of a new batch:
 * ``AQ-SGD``: one buffer per sample for activations, their gradients packed directly;
 * ``direct``: packed without a memory.
 
-Printed are, over the seeds, mean and spread (least to largest) of the mean squared error on all data, the messages' share of
-dense ones and what both ends of the links remember. The figure has the errors over steps and over bytes, and how memory grows
+The first seed chooses each method's learning rate, and Clapping's p. At equal steps FU keeps p = 0.5, since its best p would be 1,
+which compresses nothing. So FU and uncompressed training also run with about the bytes of the others, where p is tuned.
+
+The table has the mean squared error on all data, the messages' share of dense ones, and what both ends of the links remember.
+The figure has the errors over steps and over bytes, and how memory grows
 with the number of samples. Source: arXiv 2509.19029.
 
 ``--one-pass`` is the case for which Clapping was made: no sample comes again in a later epoch. A byte GPT of four blocks, one per
 stage, reads the Python standard library once, and all methods may send equally many bytes, ``--budget`` times those of an
-uncompressed pass. Who sends more per batch sees less of the text. Takes about two minutes per seed.
+uncompressed pass. Who sends more per batch sees less of the text. Its whole grid has about 60 runs.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import statistics
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -32,6 +35,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from lightning_dopt.comparison import Sweep, spread, sweep
 from lightning_dopt.compress import BlockTopK, Compressor, TernGrad
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.pipeline.runtime import (
@@ -49,6 +53,7 @@ from .._common.options import positive, positive_float
 from .._common.plots import color_of, log_scale
 from ..llm import ByteGPT, TextFolder
 from . import figures
+from .linked_layers import LinkedLayers
 
 WIDTH, STAGES, BATCH = 32, 4, 32
 WINDOWS = 8
@@ -66,7 +71,14 @@ METHODS: tuple[tuple[str, float], ...] = (
     ("AQ-SGD", 1.0),
     ("direct", 1.0),
 )
-MAIN_METHODS = (("none", 1.0), ("FU", 0.5), ("FC", 0.5), ("AQ-SGD", 1.0), ("direct", 1.0))
+MAIN_METHODS = (("none", 1.0), ("FU", 0.5), ("FC", 0.03), ("AQ-SGD", 1.0), ("direct", 1.0))
+_RATES = (0.001, 0.004, 0.016, 0.064, 0.256, 1.024)
+_RATES_OF_ADAM = (3e-4, 1e-3, 3e-3, 1e-2, 3e-2)
+_PROBABILITIES = {"FC": (0.01, 0.03, 0.1, 0.5), "FU": (0.1, 0.5, 1.0)}
+_COMPRESSED = ("FC", "AQ-SGD", "direct")
+_AT_EQUAL_STEPS = ("none", "FU, p = 0.5", *_COMPRESSED)
+_AT_EQUAL_BYTES = ("none, equal bytes", "FU, equal bytes", *_COMPRESSED)
+_UNLIMITED = "none, without a limit"
 
 
 @dataclass
@@ -124,30 +136,46 @@ def links(name: str, probability: float, codec: Compressor) -> tuple[Link | None
     return link, link
 
 
-def train(name: str, probability: float, codec: Compressor, seed: int, steps: int, samples: int = 1024) -> Result:
-    """One run of one method; of all methods with a seed, weights, data and draws of batches are the same."""
+def train(
+    name: str,
+    probability: float,
+    codec: Compressor,
+    seed: int,
+    steps: int,
+    samples: int = 1024,
+    *,
+    lr: float | None = None,
+    budget: float = math.inf,
+) -> Result:
+    """One run of one method; of all methods with a seed, weights, data and draws of batches are the same.
+
+    It ends early once it has sent ``budget`` times the bytes of an uncompressed run. By default the learning rate is 0.05, and
+    0.004 for FC with rare new batches.
+    """
+    if lr is None:
+        lr = 0.004 if name == "FC" and probability < 0.1 else 0.05
     g = torch.Generator().manual_seed(1000 + seed)
     xs = torch.randn(samples, WIDTH, generator=g)
     with torch.no_grad():
         ys = network(500 + seed, 1.5)(xs) + 0.05 * torch.randn(samples, 1, generator=g)
     student, clock = network(seed), LazyClock(probability, seed)
-    pipeline = SimulatedPipeline(
-        cut(student, STAGES), gpipe(STAGES, 1), _loss, _inputs, *links(name, probability, codec)
-    )
-    optimizer = torch.optim.SGD(student.parameters(), lr=0.05, momentum=0.9, dampening=0.9)
+    linked = LinkedLayers(student, *links(name, probability, codec))
+    dense = 2 * steps * (STAGES - 1) * BATCH * WIDTH * 4
+    optimizer = torch.optim.SGD(student.parameters(), lr=lr, momentum=0.9, dampening=0.9)
     curve = []
     for step in range(steps):
         if clock.fresh(step):
             rows = torch.randint(samples, (BATCH,), generator=g)
         optimizer.zero_grad()
-        pipeline.step((xs[rows], ys[rows]), clock.fresh(step), rows)
+        nn.functional.mse_loss(linked(xs[rows], clock.fresh(step), rows), ys[rows]).backward()
         optimizer.step()
-        if (step + 1) % max(1, steps // 20) == 0:
+        is_last = step + 1 == steps or linked.sent >= budget * dense
+        if is_last or (step + 1) % max(1, steps // 50) == 0:
             with torch.no_grad():
-                curve.append((step + 1, _sent(pipeline), float((student(xs) - ys).square().mean())))
-    dense = 2 * steps * (STAGES - 1) * BATCH * WIDTH * 4
-    held = [t for r in pipeline.runners for memory in r.memories.values() for t in memory.values()]
-    return Result(curve[-1][2], _sent(pipeline) / dense, sum(t.nbytes for t in held), curve)
+                curve.append((step + 1, linked.sent, float((student(xs) - ys).square().mean())))
+            if is_last or not math.isfinite(curve[-1][2]):
+                break
+    return Result(curve[-1][2], linked.sent / dense, linked.remembered, curve)
 
 
 def read(
@@ -192,8 +220,8 @@ def _but_last(part: Any) -> Tensor:
     return tokens
 
 
-def one_pass(codec: Compressor, args: argparse.Namespace) -> dict[str, list[Pass]]:
-    """Print and return the runs of all methods."""
+def one_pass(codec: Compressor, args: argparse.Namespace) -> Sweep:
+    """Tune all methods on the text."""
     needed = args.batches * WINDOWS
     text: Any = TextFolder(path=args.text, max_bytes=max(2_000_000, 2 * needed * args.context), context=args.context)
     text.setup("fit")
@@ -201,29 +229,48 @@ def one_pass(codec: Compressor, args: argparse.Namespace) -> dict[str, list[Pass
         raise RefusalError(
             f"--batches {args.batches}: the text has only {len(text._train) // WINDOWS}; name a longer --text"
         )
-    runs = {"none, without a limit": (("none", 1.0), 1.1)}
-    runs |= {title(*method): (method, args.budget) for method in MAIN_METHODS}
-    print("| | loss | minimum to maximum | text seen | steps | share of bytes |\n|---|---|---|---|---|---|")
-    found = {}
-    for label, (method, budget) in runs.items():
-        found[label] = own = [read(text, method, codec, args.first_seed + k, args, budget) for k in range(args.seeds)]
-        losses = [run.loss for run in own]
-        seen, steps, share = (statistics.mean(getattr(run, key) for run in own) for key in ("seen", "steps", "share"))
-        spread = f"{min(losses):.3f} to {max(losses):.3f}"
-        print(
-            f"| {label} | {statistics.mean(losses):.3f} | {spread} | {seen:.0%} | {steps:.0f} | {share:.2f} |",
-            flush=True,
-        )
-    return found
+
+    def run(label: str, seed: int, lr: float, p: float = 1.0) -> list[dict[str, float]]:
+        options = argparse.Namespace(**vars(args) | {"lr": lr})
+        budget = math.inf if label == _UNLIMITED else args.budget
+        return [asdict(read(text, (_link_of(label), p), codec, seed, options, budget))]
+
+    return _tuned(run, [_UNLIMITED, "none", "FU", *_COMPRESSED], args.lr or _RATES_OF_ADAM, "loss", args)
 
 
-def _loss(output: Tensor, part: Any) -> Tensor:
-    return nn.functional.mse_loss(output, part[1])
+def imitate(codec: Compressor, args: argparse.Namespace) -> Sweep:
+    """Tune all methods on the teacher network."""
+    fixed = {title(*method): method[1] for method in METHODS}
+
+    def run(label: str, seed: int, lr: float, p: float = 1.0) -> list[dict[str, float]]:
+        budget = args.budget if label.endswith("equal bytes") else math.inf
+        found = train(_link_of(label), fixed.get(label, p), codec, seed, args.steps, lr=lr, budget=budget)
+        totals = {"share of bytes": found.share, "KiB remembered": found.memory / 1024}
+        return [{"step": step, "MB": sent / 1e6, "error": error, **totals} for step, sent, error in found.curve]
+
+    labels = dict.fromkeys([*_AT_EQUAL_STEPS, *_AT_EQUAL_BYTES, *(fixed if args.all else ())])
+    return _tuned(run, list(labels), args.lr or _RATES, "error", args)
 
 
-def _inputs(part: Any) -> Tensor:
-    x: Tensor = part[0]
-    return x
+def _link_of(label: str) -> str:
+    return label.partition(",")[0]
+
+
+def _tuned(
+    run: Callable[..., Any], labels: list[str], rates: Sequence[float], metric: str, args: argparse.Namespace
+) -> Sweep:
+    with_free_p = [label for label in labels if label in ("FC", "FU", "FU, equal bytes")]
+    return sweep(
+        run,
+        labels,
+        {"lr": rates},
+        range(args.first_seed, args.first_seed + args.seeds),
+        metric=metric,
+        own_axes={label: {"p": args.p or _PROBABILITIES[_link_of(label)]} for label in with_free_p},
+        limits={"p": [1.0]},
+        tuning_seeds=1,
+        **figures.kept(args, "steps", "codec", "one_pass", "text", "batches", "layers", "width", "context", "budget"),
+    )
 
 
 def _sent(pipeline: SimulatedPipeline) -> int:
@@ -236,55 +283,54 @@ def title(name: str, probability: float) -> str:
     return name if probability == 1.0 else f"{name}, p = {probability:g}"
 
 
-def table(results: Mapping[str, Sequence[Result]]) -> str:
-    """Rows of a Markdown table."""
-    rows = ["| | error | least to largest | of dense bytes | remembered |", "|---|---|---|---|---|"]
-    for name, runs in results.items():
-        errors = [run.error for run in runs]
-        share, memory = statistics.mean(run.share for run in runs), max(run.memory for run in runs)
-        spread = f"{min(errors):.3f} to {max(errors):.3f}"
-        rows.append(f"| {name} | {statistics.mean(errors):.3f} | {spread} | {share:.2f} | {memory / 1024:.0f} KiB |")
-    return "\n".join(rows)
-
-
-def draw(results: Mapping[str, Sequence[Result]], codec: Compressor, file: Path) -> None:
+def draw(results: Sweep, codec: Compressor, file: Path) -> None:
     """Draw the errors over steps and bytes with their range over the seeds, and the memory after four epochs."""
-    by_step, by_bytes, memory = figures.panels(3, "Clapping (FU, FC) in a pipeline of four stages")
-    for method in MAIN_METHODS:
-        name = title(*method)
-        curves = torch.tensor([run.curve for run in results[name]])
-        steps, sent, errors = curves.mean(0).T
-        for axes, x in ((by_step, steps), (by_bytes, sent / 1e6)):
-            axes.plot(x, errors, color=color_of(name), label=name.replace("none", "no compression"))
-            axes.fill_between(x, *curves[..., 2].aminmax(dim=0), color=color_of(name), alpha=0.12)
-        if results[name][0].memory:
-            sizes = (128, 256, 512, 1024)
-            held = [train(*method, codec, 0, 4 * size // BATCH, size).memory / 1024 for size in sizes]
-            memory.plot(sizes, held, "x--" if method[0] == "FC" else "o-", color=color_of(name), label=name)
-    by_step.set(xlabel="step", ylabel="mean squared error on all data")
-    by_bytes.set(xlabel="megabytes between stages")
-    memory.set(xlabel="samples in the data set", ylabel="KiB that the links remember", ylim=(0, None))
-    log_scale(by_step, "y")
-    log_scale(by_bytes, "y")
-    log_scale(by_bytes)
-    by_bytes.legend(fontsize=8)
-    memory.legend(fontsize=8)
+    by_step, by_bytes, memory = figures.panels(3, f"Clapping (FU, FC) in a pipeline of four stages. {figures.BANDS}")
+    results.draw(by_step, methods=_AT_EQUAL_STEPS, color=color_of)
+    results.draw(by_bytes, "MB", methods=_AT_EQUAL_BYTES, color=color_of)
+    sizes = (128, 256, 512, 1024)
+    for name, probability in MAIN_METHODS:
+        if name not in ("none", "direct"):
+            held = [train(name, probability, codec, 0, 4 * size // BATCH, size).memory / 1024 for size in sizes]
+            memory.plot(sizes, held, "x--" if name == "FC" else "o-", color=color_of(name), label=name)
+    by_step.set(title="Equal steps")
+    by_bytes.set(title="Equal bytes", xlabel="megabytes between stages")
+    memory.set(title="Memory", xlabel="samples in the data set", ylabel="KiB that the links remember", ylim=(0, None))
+    for axes in (by_step, by_bytes):
+        log_scale(axes, "y")
+        axes.set_ylabel("mean squared error on all data")
+    for axes in (by_step, by_bytes, memory):
+        axes.legend(fontsize=7, ncols=2, loc="upper center", bbox_to_anchor=(0.5, -0.18))
     figures.save(memory, file)
 
 
-def draw_passes(results: Mapping[str, Sequence[Pass]], file: Path) -> None:
-    """Draw the final loss of each method."""
+def draw_passes(results: Sweep, file: Path) -> None:
+    """Draw the final loss of each method and seed."""
     (axes,) = figures.panels(1, "Clapping (FU, FC): one pass over a text, at equal bytes")
-    for name, runs in results.items():
-        axes.barh(name, statistics.mean(run.loss for run in runs), color=color_of(name))
-    axes.set_xlabel("validation loss")
+    for name in results.grids:
+        losses = results.scores(name)
+        axes.plot(losses, [results.label(name)] * len(losses), "o", color=color_of(name))
+    axes.set_xlabel("validation loss of each seed")
     figures.save(axes, file)
 
 
-def save(results: Mapping[str, Sequence[Result | Pass]], args: argparse.Namespace) -> None:
-    """Write options and results to the file of ``--json``, if there is one."""
+def _record(curve: list[dict[str, float]]) -> Result | Pass:
+    last = curve[-1]
+    if "loss" in last:
+        return Pass(last["loss"], last["seen"], round(last["steps"]), last["share"])
+    points = [(round(point["step"]), round(1e6 * point["MB"]), point["error"]) for point in curve]
+    return Result(last["error"], last["share of bytes"], round(1024 * last["KiB remembered"]), points)
+
+
+def save(results: Sweep, args: argparse.Namespace) -> None:
+    """Write the options and the runs with the best settings to the file of ``--json``, if there is one."""
     if args.json:
-        found = {name: [asdict(run) for run in runs] for name, runs in results.items()}
+        found: dict[str, list[dict[str, Any]]] = {}
+        for name in results.grids:
+            runs = found[title(name, results.best(name).get("p", 1.0))] = []
+            for run in results.runs(name):
+                outcome = {"diverged": run.diverged} if run.diverged else asdict(_record(run.curve))
+                runs.append(run.setting | outcome)
         Path(args.json).write_text(
             json.dumps({"options": vars(args), "runs": found}, indent=1, default=str) + "\n", encoding="utf-8"
         )
@@ -296,33 +342,36 @@ def main(words: list[str] | None = None) -> None:
         "clapping", __doc__, "--one-pass with the blocks of GPT-2; the paper's exact sizes are unknown to us"
     )
     parser.add_argument("--steps", type=positive, default=1000)
-    parser.add_argument("--seeds", type=positive, help="default: 1, with --one-pass 3")
+    parser.add_argument("--seeds", type=positive, default=3)
+    parser.add_argument("--lr", type=positive_float, nargs="+", help="learning rates to try")
+    parser.add_argument("--p", type=positive_float, nargs="+", help="probabilities of a new batch to try")
+    parser.add_argument("--budget", type=positive_float, default=0.12, help="bytes, in those of an uncompressed run")
+    parser.add_argument("--keep", help=figures.KEEP)
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--codec", choices=sorted(CODECS), default="top")
     parser.add_argument("--all", action="store_true", help="also print other probabilities of a new batch")
-    parser.add_argument("--json", default="", metavar="FILE", help="also write the results of all runs")
+    parser.add_argument("--json", default="", metavar="FILE", help="also write the runs with the best settings")
     group = parser.add_argument_group("one pass over a text")
     group.add_argument("--one-pass", action="store_true")
     group.add_argument("--text", help="a file; by default the sources of Python")
     for name, default in {"batches": 350, "layers": STAGES, "width": 64, "context": 64}.items():
         group.add_argument(f"--{name}", type=positive, default=default, help="default: %(default)s")
-    group.add_argument("--budget", type=positive_float, default=0.12, help="bytes, in those of an uncompressed pass")
-    group.add_argument("--lr", type=positive_float, default=3e-3, help="of AdamW")
     group.add_argument("--device", default="cpu")
-    args = figures.parse(parser, words, {"one_pass": True, "layers": 12, "width": 768, "context": 1024, "lr": 6e-4})
+    args = figures.parse(
+        parser, words, {"one_pass": True, "layers": 12, "width": 768, "context": 1024, "lr": [2e-4, 6e-4, 2e-3]}
+    )
     codec = CODECS[args.codec]
-    args.seeds = args.seeds or (3 if args.one_pass else 1)
-    if args.one_pass:
-        passes = one_pass(codec, args)
-        save(passes, args)
-        draw_passes(passes, args.out / "one_pass.png")
-        return
-    seeds = range(args.first_seed, args.first_seed + args.seeds)
-    methods = METHODS if args.all else MAIN_METHODS
-    results = {title(*method): [train(*method, codec, seed, args.steps) for seed in seeds] for method in methods}
-    print(table(results))
+    if args.p and max(args.p) > 1:
+        parser.error(f"--p {max(args.p):g}: must be at most 1")
+    results = one_pass(codec, args) if args.one_pass else imitate(codec, args)
     save(results, args)
-    draw(results, codec, args.out / "clapping.png")
+    about = spread.about_seeds(args.seeds)
+    if args.one_pass:
+        figures.report(*results.table("seen", "steps", "share"), about, args.out / "one_pass.json")
+        draw_passes(results, args.out / "one_pass.png")
+    else:
+        figures.report(*results.table("share of bytes", "KiB remembered"), about, args.out / "teacher.json")
+        draw(results, codec, args.out / "clapping.png")
 
 
 if __name__ == "__main__":

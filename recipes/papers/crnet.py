@@ -2,7 +2,8 @@
 
 The first part takes a pretrained model. It approximates each layer's output at a low rank, alone and with the help of the same
 layer's output one block earlier. The second part trains small LLaMA-style models on bytes. All but the dense one have CR-Net's
-number of parameters, and each takes its best learning rate. The method is ``lowrank.CRNet``, from arXiv 2509.18993.
+number of parameters, and each takes its best learning rate. Low-rank factors also try a quarter of that rate.
+The method is ``lowrank.CRNet``, from arXiv 2509.18993.
 """
 
 from __future__ import annotations
@@ -12,12 +13,15 @@ from typing import Any
 
 from torch import Tensor
 
+from lightning_dopt.comparison import spread, sweep
+
 from .._common.options import positive, positive_float
 from ..llm import TextFolder, TokenFiles
 from . import figures
 from .llm import low_rank
 
 _COMPARED = ("CR-Net", "dense", "dense, narrow", "CoLA", "plain low rank")
+_FACTORED = ("CR-Net", "CoLA", "plain low rank")
 _SMALL = {
     "layers": 4,
     "heads": 2,
@@ -25,30 +29,40 @@ _SMALL = {
     "hidden": 128,
     "context": 32,
     "batch": 8,
-    "steps": 300,
+    "steps": 200,
+    "val_batches": 16,
+}
+_PAPER = {
+    "layers": 8,
+    "heads": 8,
+    "width": 512,
+    "hidden": 1376,
+    "context": 256,
+    "batch": 512,
+    "steps": 10_000,
     "val_batches": 32,
 }
-_PAPER = {"layers": 8, "heads": 8, "width": 512, "hidden": 1376, "context": 256, "batch": 512, "steps": 10_000}
 
 
-def _observe(args: argparse.Namespace, by_rank: Any, by_layer: Any) -> None:
-    from .llm.layer_ranks import QUARTER, SHARES, observe
+def _observe(args: argparse.Namespace, by_rank: Any, by_block: Any) -> None:
+    from .llm.layer_ranks import QUARTER, SHARES, observe_pairs
 
-    found = observe(args.model, args.observed_tokens)
-    print(f"{args.model}: relative error at a quarter of the full rank")
-    print(f"{'layer':<22}{'output':>8}{'difference':>12}{'ratio':>8}")
-    for kind, errors in found.items():
-        alone, helped = errors[:, QUARTER].tolist()
-        print(f"{kind:<22}{alone:>8.3f}{helped:>12.3f}{helped / alone:>8.2f}", flush=True)
-    for k, (label, color) in enumerate([("low-rank output", "gray"), ("previous block + low-rank difference", "C0")]):
-        mean = sum(errors[k] for errors in found.values()) / len(found)
-        by_rank.plot(SHARES, mean, color=color, linestyle=("-", "--")[k], label=label)
-        places = [place + 0.4 * k - 0.2 for place in range(len(found))]
-        by_layer.barh(places, [float(errors[k, QUARTER]) for errors in found.values()], 0.4, color=color)
-    by_rank.set(title=args.model, xlabel="share of the full rank", ylabel="relative error, mean of all layers")
-    by_rank.legend(fontsize=8)
-    by_layer.set_yticks(range(len(found)), list(found))
-    by_layer.set(title="At a quarter of the full rank", xlabel="relative error")
+    rows = []
+    for kind, errors in observe_pairs(args.model, args.observed_tokens).items():
+        alone, helped = errors.unbind(1)
+        ratios = helped / alone
+        rows.append([kind, *(spread.cell(each[:, QUARTER].tolist()) for each in (alone, helped, ratios))])
+        by_rank.plot(SHARES, ratios.mean(0), label=kind)
+        by_rank.fill_between(SHARES, *ratios.aminmax(dim=0), alpha=0.18)
+        by_block.plot(range(2, len(ratios) + 2), ratios[:, QUARTER], marker=".", label=kind)
+    columns = ["tensor", "relative error alone", "with the earlier block", "ratio"]
+    about = "mean and standard deviation over the pairs of blocks, at a quarter of the full rank"
+    figures.report(columns, rows, about, args.out / "observation.json")
+    by_rank.set(title=f"{args.model}\nBands span the blocks.", xlabel="share of the full rank")
+    by_block.set(title="At a quarter of the full rank", xlabel="block")
+    for axes in (by_rank, by_block):
+        axes.set(ylabel="error with the earlier block / without", ylim=(0, 1.05))
+        axes.legend(fontsize=8, ncols=2, loc="lower left")
 
 
 def _text(args: argparse.Namespace) -> tuple[Tensor, Tensor]:
@@ -62,33 +76,49 @@ def _text(args: argparse.Namespace) -> tuple[Tensor, Tensor]:
 
 
 def _train(args: argparse.Namespace, text: tuple[Tensor, Tensor], axes: Any) -> None:
-    print(f"{'model':<16}{'parameters':>12}{'learning rate':>15}{'validation loss':>17}")
-    for name in _COMPARED:
+    def run(name: str, seed: int, lr: float, factor_lr: float = 1.0) -> list[dict[str, float]]:
         method = low_rank.METHODS[name]
-        curves: dict[float, dict[int, float]] = {lr: {} for lr in args.lr}
-        ends = {lr: low_rank.train(method, lr, args, args.seed, text, args.steps, curves[lr])["loss"] for lr in curves}
-        best = min(ends, key=lambda lr: ends[lr])
-        size = sum(p.numel() for p in low_rank.make(method, args, 0).parameters())
-        print(f"{name:<16}{size:>12,}{best:>15g}{ends[best]:>17.3f}", flush=True)
-        axes.plot(list(curves[best]), list(curves[best].values()), marker=".", label=f"{name} ({size:,})")
-    axes.set(title="Training from random weights", xlabel="step", ylabel="validation loss")
-    axes.legend(title="model (parameters)", fontsize=8)
+        options = argparse.Namespace(**vars(args) | {"factor_lr": factor_lr})
+        size = sum(p.numel() for p in low_rank.make(method, args, seed).parameters())
+        curve: dict[int, float] = {}
+        curve[args.steps] = low_rank.train(method, lr, options, seed, text, args.steps, curve)["loss"]
+        return [{"step": step, "loss": loss, "parameters": size} for step, loss in curve.items()]
+
+    result = sweep(
+        run,
+        _COMPARED,
+        {"lr": args.lr},
+        range(args.seed, args.seed + args.seeds),
+        own_axes={name: {"factor_lr": args.factor_lr} for name in _FACTORED},
+        tuning_seeds=1,
+        **figures.kept(args, *_SMALL, "tokens", "vocabulary", "rank"),
+    )
+    figures.report(*result.table("parameters"), spread.about_seeds(args.seeds), args.out / "training.json")
+    result.draw(axes)
+    axes.set(title=f"Training from random weights\n{figures.BANDS}", ylabel="validation loss")
 
 
 def main(words: list[str] | None = None) -> None:
     """Measure, print and draw."""
-    parser = figures.parser_for("crnet", __doc__, "observe GPT-2, and train the paper's 60M model on --tokens")
+    parser = figures.parser_for("crnet", __doc__, "train the paper's 60M model on --tokens")
     parser.add_argument("--only", choices=("observation", "training"), help="training downloads nothing")
-    parser.add_argument("--model", default="distilbert/distilgpt2", help="the pretrained model to observe")
+    parser.add_argument("--model", default="openai-community/gpt2", help="the pretrained model to observe")
     parser.add_argument("--observed_tokens", type=positive, default=1024)
     parser.add_argument("--tokens", nargs=2, metavar=("TRAIN", "VAL"), help="files of tokens, such as those of C4")
     for name, default in (_SMALL | {"vocabulary": 256}).items():
         parser.add_argument(f"--{name}", type=positive, default=default, help="default: %(default)s")
     parser.add_argument("--rank", type=positive_float, default=0.25, help="as a share of the width")
-    parser.add_argument("--lr", type=positive_float, nargs="+", default=[3e-3, 6e-3], help="learning rates to try")
-    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument(
+        "--lr", type=positive_float, nargs="+", default=[1.5e-3, 3e-3, 6e-3, 12e-3, 24e-3], help="learning rates to try"
+    )
+    parser.add_argument(
+        "--factor_lr", type=positive_float, nargs="+", default=[0.25, 1.0], help="shares of --lr for low-rank factors"
+    )
+    parser.add_argument("--seed", type=int, default=0, help="the first seed, which chooses the learning rates")
+    parser.add_argument("--seeds", type=positive, default=3)
+    parser.add_argument("--keep", help=figures.KEEP)
     parser.add_argument("--device", default="cpu")
-    paper = _PAPER | {"vocabulary": 32_000, "rank": 96 / 512, "model": "openai-community/gpt2"}
+    paper = _PAPER | {"vocabulary": 32_000, "rank": 96 / 512}
     args = figures.parse(parser, words, paper)
     args.warmup = max(1, args.steps // 10)
     if args.paper and not args.tokens and args.only != "observation":

@@ -20,9 +20,11 @@ def _draw(args: argparse.Namespace) -> None:
     problem = quadratics.Quadratics(args.ranks, list(claims.DATA.values()), args.seeds)
     topologies = {**quadratics.TOPOLOGIES, claims.CENTRALIZED: Complete()}
     W = torch.stack([topology.matrix(args.ranks).double() for topology in topologies.values()])
-    errors, _ = quadratics.errors("dsgd", W, problem, args.steps, args.noise, quadratics.CONSTANT * args.ranks)
+    errors, _ = quadratics.errors(
+        "dsgd", W, problem, args.steps, args.noise, quadratics.CONSTANT * args.ranks, by_seed=True
+    )
     names = [f"D-SOBA, {name} (gap {spectral_gap(W[k]):.2f})" for k, name in enumerate(quadratics.TOPOLOGIES)]
-    row = figures.panels(len(claims.DATA), f"D-SOBA on {args.ranks} ranks: the transient phase", sharey=True)
+    row = figures.panels(len(claims.DATA), f"D-SOBA on {args.ranks} ranks. {figures.BANDS}", sharey=True)
     claims.show(dict(zip([*names, claims.CENTRALIZED], errors, strict=True)), row, args)
     figures.save(row[0], args.out / "dsoba.png")
 

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import argparse
+import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from lightning_dopt.comparison import spread
+
 from .._common.options import Options
+
+BANDS = "Lines are means, and bands span the seeds."
+KEEP = "a folder that keeps finished runs, so that an interrupted or wider sweep does not repeat them"
 
 
 def parser_for(name: str, doc: str | None, paper: str) -> Options:
@@ -18,7 +24,7 @@ def parser_for(name: str, doc: str | None, paper: str) -> Options:
     parser = Options(
         prog=f"dopt recipes run {name}", description=about, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--out", type=Path, default=Path("runs", name), help="the folder for the figure")
+    parser.add_argument("--out", type=Path, default=Path("runs", name), help="the folder for figures and tables")
     parser.add_argument("--paper", action="store_true", help=paper)
     return parser
 
@@ -38,6 +44,18 @@ def parse(parser: Options, words: Sequence[str] | None, paper: Mapping[str, Any]
     except OSError as error:
         parser.error(f"--out {args.out}: {error.strerror}; name a folder that can be written")
     return args
+
+
+def kept(args: argparse.Namespace, *names: str) -> dict[str, Any]:
+    """Return the options of ``sweep`` for ``--keep``. ``names`` are the options that decide a run, apart from the grid."""
+    return {"folder": args.keep, "depends_on": lambda method: {name: getattr(args, name) for name in names}}
+
+
+def report(columns: Sequence[str], rows: Sequence[Sequence[str]], about: str, file: Path) -> None:
+    """Print a table with a line about its spread, and write both to a JSON file."""
+    print(f"{spread.aligned(columns, rows)}\n({about})", flush=True)
+    table = {"columns": columns, "rows": rows, "spread": about}
+    file.write_text(json.dumps(table, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
 
 
 def panels(count: int, title: str, sharey: bool = False) -> list[Any]:

@@ -31,6 +31,7 @@ from lightning_dopt.topology import (
 from lightning_dopt.topology import weighted_space as space
 from recipes.papers import row_stochastic as recipe
 from recipes.papers.row_stochastic import __main__ as recipe_main
+from recipes.papers.row_stochastic import tuning
 from recipes.papers.row_stochastic.strategies import cases, matched, random_shares
 from tests.support.problems import Quadratics, adam, momentum_sgd, p1, p2, sgd
 
@@ -584,7 +585,19 @@ def test_the_algebra_is_the_engine() -> None:
         outcome = recipe.compare(case, problem, rule)  # type: ignore[arg-type]
         w = NodeWeighted(Grid(), case.shares, rule=rule).matrix(6)
         close(outcome.mixing, recipe.recursion(problem, w, torch.ones(6), lam))
-        close(outcome.losses, recipe.recursion(problem, Grid().matrix(6), 6 * lam, lam))
+        base = NodeWeighted(Grid(), [1 / 6] * 6, rule=rule).matrix(6)
+        close(outcome.losses, recipe.recursion(problem, base, 6 * lam, lam))
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*of the grid")
+def test_each_tuned_curve_is_that_of_its_plan() -> None:
+    problem = recipe.LeastSquares(4, seeds=2, steps=6)
+    case = recipe.Case("star", Star(), TENTHS)
+    result = tuning.tuned(case, problem, "paper", [0.001, 0.03])
+    for method in tuning.METHODS:
+        expected = recipe.simulated(problem, tuning.plan_of(method, case, "paper"), tensor(TENTHS), sgd(0.03))
+        close(tensor(result.band(method).mean), expected)
 
 
 @pytest.mark.slow
@@ -608,7 +621,7 @@ def test_the_recipe_prints_and_draws(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert [o.case.name for o in outcomes] == [c.name for c in cases(6)]
     for outcome in outcomes:
         assert outcome.case.name in printed
-        assert f"{outcome.last[0]:.4f}" in printed
+        assert f"{outcome.last[0]:.3g} (" in printed
     equal = next(o for o in outcomes if o.case.name == "ring, equal")
     assert equal.losses.equal(equal.mixing)
     for name in ("errors", "penalties"):

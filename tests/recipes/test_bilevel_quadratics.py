@@ -28,6 +28,15 @@ def test_the_algebra_equals_the_engine(method: bilevel.Method) -> None:
     assert (x - expected).abs().max() < 1e-12
 
 
+def test_each_matrix_has_its_own_scale(monkeypatch: pytest.MonkeyPatch) -> None:
+    problem = bilevel.Quadratics(5, [1.0], seeds=2)
+    W = Ring().matrix(5).expand(2, 5, 5)
+    both, _ = bilevel.errors("gt", W, problem, 10, 0.1, scales=[1.0, 0.5], by_seed=True)
+    for name in ("UPPER_LR", "LOWER_LR"):
+        monkeypatch.setattr(bilevel, name, getattr(bilevel, name) / 2)
+    torch.testing.assert_close(both[1:].mean(2), bilevel.errors("gt", W[:1], problem, 10, 0.1)[0])
+
+
 def test_errors_are_squared_hypergradients() -> None:
     problem, g = bilevel.Quadratics(3, [1.0], seeds=2), torch.Generator().manual_seed(0)
     x = torch.randn(2, 3, bilevel.P, generator=g, dtype=torch.float64)

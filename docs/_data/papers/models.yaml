@@ -2,7 +2,7 @@
   arxiv: "1811.06965"
   name: lightning_dopt.strategies.pipeline.runtime.gpipe
   basis: equations
-  command: dopt recipes run clapping --trainer.strategy.schedule gpipe
+  command: dopt fit -c llm/pipeline_clapping --trainer.strategy.schedule gpipe
 - title: "Memory-Efficient Pipeline-Parallel DNN Training"
   arxiv: "2006.09503"
   name: lightning_dopt.strategies.pipeline.runtime.one_f_one_b
@@ -18,7 +18,7 @@
   arxiv: "2509.19029"
   name: lightning_dopt.strategies.pipeline.runtime.Clapping
   basis: abstract
-  command: dopt fit -c llm/pipeline_clapping
+  command: dopt recipes run clapping
 - title: "Fine-tuning Language Models over Slow Networks using Activation Compression with Guarantees"
   arxiv: "2206.01299"
   name: lightning_dopt.strategies.pipeline.runtime.AQSGD

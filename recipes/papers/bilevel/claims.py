@@ -8,7 +8,10 @@ from typing import Any
 
 from torch import Tensor
 
+from lightning_dopt.comparison import sweep
+
 from ..._common.options import positive
+from ..._common.plots import log_scale
 from .. import figures
 from . import quadratics, wrong_labels
 
@@ -17,24 +20,30 @@ CENTRALIZED = "centralized SOBA"
 
 
 def show(curves: Mapping[str, Tensor], row: Sequence[Any], args: argparse.Namespace) -> None:
-    """Print the transient phase of each method, and draw its errors with one panel for each entry of :data:`DATA`."""
+    """Print the transient phase of each method, and draw its error over the centralized one, for each entry of :data:`DATA`.
+
+    The curves have the shape (heterogeneities, seeds, points). The phase is defined at equal learning rates, so none is tuned.
+    """
     bounds = quadratics.edges(args.steps)
     centralized = curves[CENTRALIZED]
-    print(f"{'steps of the transient phase':<38}" + "".join(f"{name:>25}" for name in DATA))
-    for name, errors in curves.items():
-        if name == CENTRALIZED:
-            continue
-        cells = []
-        for k, axes in enumerate(row):
-            axes.loglog(bounds[1:], errors[k], label=name)
-            steps = quadratics.transient(errors[k], centralized[k], bounds, quadratics.FACTOR)
+    rows = {name: [name] for name in curves if name != CENTRALIZED}
+    for k, (axes, title) in enumerate(zip(row, DATA, strict=True)):
+
+        def ratios(name: str, seed: int, k: int = k) -> list[dict[str, float]]:
+            found = curves[name][k, seed] / centralized[k, seed]
+            return [{"step": step, "ratio": ratio} for step, ratio in zip(bounds[1:], found.tolist(), strict=True)]
+
+        axes.axhline(quadratics.FACTOR, color="black", linestyle="dotted", label="end of the transient phase")
+        sweep(ratios, rows, {}, args.seeds, metric="ratio", progress=False).draw(axes)
+        axes.set(title=title, xscale="log", ylabel=f"error / error of {CENTRALIZED}")
+        log_scale(axes, "y")
+        if k:
+            axes.get_legend().remove()
+        for name, cells in rows.items():
+            steps = quadratics.transient(curves[name][k].mean(0), centralized[k].mean(0), bounds, quadratics.FACTOR)
             cells.append(f"more than {bounds[-2]:,}" if steps is None else f"{steps:,}")
-        print(f"{name:<38}" + "".join(f"{cell:>25}" for cell in cells))
-    for axes, title, errors in zip(row, DATA, centralized, strict=True):
-        axes.loglog(bounds[1:], errors, "k--", label=CENTRALIZED)
-        axes.set(title=title, xlabel="step")
-    row[0].set_ylabel("squared hypergradient")
-    row[0].legend(fontsize=8)
+    columns = ["steps of the transient phase", *DATA]
+    figures.report(columns, list(rows.values()), "from the mean errors of the seeds", args.out / "transient.json")
 
 
 def run(
@@ -43,11 +52,13 @@ def run(
     draw: Callable[[argparse.Namespace], None],
     cleaners: Sequence[tuple[str, str]],
     words: list[str] | None,
+    *,
+    steps: int = 16384,
 ) -> None:
     """Run one of the two commands. ``cleaners`` are the topologies and methods that ``--paper`` compares."""
     parser = figures.parser_for(name, doc, "the paper's data cleaning, on all 60,000 images of Fashion-MNIST")
     parser.add_argument("--ranks", type=positive, default=16)
-    parser.add_argument("--steps", type=positive, default=16384)
+    parser.add_argument("--steps", type=positive, default=steps)
     parser.add_argument("--seeds", type=positive, default=4)
     parser.add_argument("--noise", type=float, default=0.3, help="standard deviation of each element of a gradient")
     parser.add_argument(

@@ -8,6 +8,7 @@ engine.
 from __future__ import annotations
 
 import argparse
+from collections.abc import Sequence
 from typing import Literal
 
 import torch
@@ -77,7 +78,11 @@ class Quadratics:
 
     def error(self, x: Tensor) -> Tensor:
         """Squared hypergradient at the models of the ranks, averaged over ranks and seeds; shape (..., heterogeneities)."""
-        return times(self.hessian.unsqueeze(2), x - self.best.unsqueeze(2)).square().sum(-1).mean((-1, -2))
+        return self.error_by_seed(x).mean(-1)
+
+    def error_by_seed(self, x: Tensor) -> Tensor:
+        """The same for each seed; shape (..., heterogeneities, seeds)."""
+        return times(self.hessian.unsqueeze(2), x - self.best.unsqueeze(2)).square().sum(-1).mean(-1)
 
 
 def times(matrix: Tensor, vector: Tensor) -> Tensor:
@@ -99,7 +104,7 @@ class Variable:
         self.method, self.W, self.value = method, W, zero
         self.tracker = self.previous = self.displacement = zero
 
-    def step(self, direction: Tensor, lr: float) -> None:
+    def step(self, direction: Tensor, lr: float | Tensor) -> None:
         """Take one step and mix."""
         s = self.value
         if self.method == "gt":
@@ -117,7 +122,15 @@ class Variable:
 
 
 def errors(
-    method: Method, W: Tensor, problem: Quadratics, steps: int, noise: float, constant: int = 10**9
+    method: Method,
+    W: Tensor,
+    problem: Quadratics,
+    steps: int,
+    noise: float,
+    constant: int = 10**9,
+    *,
+    scales: Sequence[float] = (1.0,),
+    by_seed: bool = False,
 ) -> tuple[Tensor, Tensor]:
     """Train with all topologies.
 
@@ -128,6 +141,8 @@ def errors(
         steps: Number of steps.
         noise: Standard deviation of each element of all directions; the same draws for all methods and topologies.
         constant: Steps before learning rates begin to fall.
+        scales: A factor on all learning rates, or one for each matrix.
+        by_seed: Keep the seeds apart, in a dimension after the heterogeneities.
 
     Returns:
         Mean errors between the steps of :func:`edges`, shape (topologies, heterogeneities, len(edges) - 1), and the last
@@ -137,10 +152,11 @@ def errors(
     ranks = (len(W), *problem.b.shape[:-1])
     y, z, x = (Variable(method, W[:, None, None], torch.zeros(*ranks, size, dtype=torch.float64)) for size in (Q, Q, P))
     average, found, bounds = x.value, list[Tensor](), edges(steps)
-    total, count = torch.zeros(ranks[:2], dtype=torch.float64), 0
+    total, count = torch.zeros(ranks[:3], dtype=torch.float64), 0
+    scale = torch.tensor(scales, dtype=torch.float64).view(-1, 1, 1, 1, 1)
     for step in range(1, bounds[-1] + 1):
         draws = noise * torch.randn(*ranks[2:], 2 * Q + P, generator=g, dtype=torch.float64)
-        decay = min(1.0, (constant / step) ** 0.5)
+        decay = scale * min(1.0, (constant / step) ** 0.5)
         y.step(times(problem.lower, torch.cat([y.value, x.value], -1)) - problem.b + draws[..., :Q], decay * LOWER_LR)
         matrix, shift = problem.auxiliary
         z.step(times(matrix, torch.cat([z.value, y.value], -1)) + shift + draws[..., Q : 2 * Q], decay * LOWER_LR)
@@ -148,11 +164,12 @@ def errors(
         average = torch.lerp(average, hypergradient, THETA)
         x.step(average, decay * UPPER_LR)
         if step < 64 or step % 8 == 0:
-            total, count = total + problem.error(x.value), count + 1
+            total, count = total + problem.error_by_seed(x.value), count + 1
         if step == bounds[len(found) + 1]:
             found.append(total / count)
             total, count = torch.zeros_like(total), 0
-    return torch.stack(found, -1), x.value
+    curves = torch.stack(found, -1)
+    return curves if by_seed else curves.mean(2), x.value
 
 
 def edges(steps: int) -> list[int]:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_dopt.lowrank import CoLA, CRNet, Factored, LoRA, SLTrain, convert
+from lightning_dopt.lowrank.method import Factors
 from lightning_dopt.optim import GaLore
 
 from ...llm import Llama
@@ -66,10 +67,13 @@ def narrow(budget: int, share: float, args: argparse.Namespace) -> Llama:
 
 
 def optimizer_of(model: Llama, method: Any, lr: float, args: argparse.Namespace) -> torch.optim.Optimizer:
-    """Return AdamW, or GaLore for the matrices of the blocks."""
+    """Return AdamW, or GaLore for the matrices of the blocks. Low-rank factors get ``args.factor_lr`` times ``lr``."""
     trained = [p for p in model.parameters() if p.requires_grad]
     if method != "galore":
-        return torch.optim.AdamW(trained, lr=lr, weight_decay=0.0)
+        factors = {id(p) for layer in model.modules() if isinstance(layer, Factors) for p in (layer.a, layer.b)}
+        thin = {"params": [p for p in trained if id(p) in factors], "lr": lr * getattr(args, "factor_lr", 1.0)}
+        others = {"params": [p for p in trained if id(p) not in factors]}
+        return torch.optim.AdamW([others, thin], lr=lr, weight_decay=0.0, fused=True)
     inner = {id(p) for block in model.layers for p in block.parameters()}
     groups = [{"params": [p for p in trained if id(p) in inner]}]
     groups.append({"params": [p for p in trained if id(p) not in inner], "rank": 10**9})

@@ -1,46 +1,37 @@
 """``dopt recipes run row_stochastic``: both strategies on several graphs and weights; a table, two figures.
 
-Trains with the engine that trains models, 16 simulated ranks, five seeds at once, less than two minutes on two cores:
-errors to the minimum of the weighted loss, next to what the report of ``dopt topology NAME --lambda`` says beforehand.
+Both strategies build their matrices by one rule, and take their best learning rates. Since the paper's algorithm is not known
+to us, both run with and without gradient tracking. The error is the distance to the minimum of the weighted loss.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-from functools import partial
 from pathlib import Path
 from typing import get_args
 
-from lightning_dopt.topology import NodeRule
+import torch
 
-from ..._common.options import positive
-from ..._common.plots import log_scale
+from lightning_dopt.comparison import Sweep, spread
+from lightning_dopt.topology import NodeRule, weighted_report
+
+from ..._common.options import positive, positive_float
+from .. import figures
 from .cifar import Cifar
 from .least_squares import LeastSquares
-from .strategies import Outcome, cases, compare
+from .strategies import Outcome, cases
+from .tuning import LOSSES, METHODS, MIXING, RATES, tuned
 
 OUT = Path("runs") / "row_stochastic"
 BLUE, RED = "#1b6ca8", "#c1442e"
 
 
-def table(outcomes: list[Outcome]) -> str:
-    """Rates, Theorem 7.1 and errors, one line per case."""
-    head = ("graph, weights", "kappa", "match", "rho_II", "rho_I", "Thm 7.1", "error I", "error II", "I / II")
-    lines = ["{:<24}{:>7}{:>7}{:>9}{:>9}{:>9}{:>10}{:>10}{:>8}".format(*head)]
-    for o in outcomes:
-        r, (losses, mixing) = o.report, o.last
-        equal = r.kappa < 1 + 1e-9
-        theorem = "-" if equal else str(r.bounds.holds).lower()
-        rate = r.weighted_rate if equal else r.plain_rate  # equal weights: both have the same matrix
-        lines.append(
-            f"{o.case.name:<24}{r.kappa:>7.2f}{r.degree_match:>7.2f}{r.weighted_rate:>9.4f}{rate:>9.4f}{theorem:>9}"
-            f"{losses:>10.4f}{mixing:>10.4f}{losses / mixing:>8.2f}"
-        )
-    return "\n".join(lines)
+def _cells(result: Sweep) -> list[str]:
+    return [f"{error} ({lr})" for _, lr, error, *_ in result.table()[1]]
 
 
-def draw_errors(outcomes: list[Outcome], path: Path, measure: str = "weighted squared error") -> Path:
+def draw_errors(results: dict[str, Sweep], path: Path, measure: str = "weighted squared error") -> Path:
     """Errors over steps, one panel per case.
 
     Raises:
@@ -48,19 +39,13 @@ def draw_errors(outcomes: list[Outcome], path: Path, measure: str = "weighted sq
     """
     from matplotlib.figure import Figure
 
-    rows = (len(outcomes) + 3) // 4
-    figure = Figure(figsize=(13, 3.2 * rows), layout="constrained")
-    for k, o in enumerate(outcomes):
-        axes = figure.add_subplot(rows, min(4, len(outcomes)), k + 1)
-        steps = range(1, len(o.losses) + 1)
-        axes.plot(steps, o.losses, color=RED, label="I: weighted losses")
-        axes.plot(steps, o.mixing, color=BLUE, label="II: weighted mixing", linestyle="--")
-        log_scale(axes, "y")
-        axes.set_title(f"{o.case.name} (kappa {o.report.kappa:.2f})", fontsize=10)
+    figure = Figure(figsize=(14, 7), layout="constrained")
+    figure.suptitle(f"Ranks of unequal weight, by graph and weights, with tuned learning rates. {figures.BANDS}")
+    for axes, (name, result) in zip(figure.subplots(2, len(results) // 2).T.flat, results.items(), strict=True):
+        result.draw(axes)
+        axes.set(title=name, yscale="log", ylabel=measure)
+        axes.legend(fontsize=7, loc="upper right")
         axes.grid(alpha=0.3)
-        axes.set_xlabel("steps")
-    figure.axes[0].set_ylabel(measure)
-    figure.axes[0].legend(fontsize=8)
     figure.savefig(path, dpi=120)
     return path
 
@@ -76,8 +61,8 @@ def draw_penalties(outcomes: list[Outcome], path: Path) -> Path:
     figure = Figure(figsize=(10, 4), layout="constrained")
     axes = figure.add_subplot()
     bars = {
-        "geometry: kappa (bound)": [o.report.penalties.geometry for o in outcomes],
-        "transient prefactor (measured)": [o.report.plain_prefactor for o in outcomes],
+        "geometry: sqrt of largest / smallest weight (bound)": [o.report.penalties.geometry for o in outcomes],
+        "transient prefactor of the Metropolis matrix (measured)": [o.report.plain_prefactor for o in outcomes],
         "injection: sqrt of the largest weight (bound)": [o.report.penalties.injection for o in outcomes],
         "largest local step: largest weight": [o.report.penalties.step for o in outcomes],
     }
@@ -99,28 +84,38 @@ def main(arguments: list[str] | None = None) -> list[Outcome]:
     parser.add_argument("-n", type=positive, default=16, help="number of ranks")
     parser.add_argument("--seeds", type=positive, default=5)
     parser.add_argument("--steps", type=positive, default=600)
-    parser.add_argument("--rule", choices=get_args(NodeRule), default="paper", help="of the row-stochastic matrix")
+    parser.add_argument("--rule", choices=get_args(NodeRule), default="paper", help="of both matrices")
+    parser.add_argument("--lr", type=positive_float, nargs="+", default=RATES, help="learning rates to try")
     parser.add_argument("--format", choices=("png", "svg"), default="png")
     parser.add_argument("--out", type=Path, default=OUT)
     parser.add_argument("--paper", action="store_true", help="train ResNet-18 on CIFAR-10, as the paper does")
     parser.add_argument("--root", type=Path, default=Path("data"), help="with --paper: the folder with CIFAR-10")
     parser.add_argument("--device", default="cpu", help="with --paper: such as cuda")
     if parser.parse_args(arguments).paper:
-        parser.set_defaults(seeds=1, steps=5000)
+        parser.set_defaults(seeds=1, steps=5000, lr=[0.02])
     given = parser.parse_args(arguments)
     problem: LeastSquares | Cifar
     if given.paper:
         problem = Cifar(given.root, given.n, given.seeds, given.steps, given.device)
-        curves = partial(draw_errors, measure="weighted training loss")
+        measure = "weighted training loss"
     else:
         problem = LeastSquares(given.n, given.seeds, given.steps)
-        curves = partial(draw_errors)
-    outcomes = [compare(case, problem, given.rule) for case in cases(given.n)]
-    print(table(outcomes))
+        measure = "weighted squared error"
+    given.out.mkdir(parents=True, exist_ok=True)
+    results = {}
+    outcomes = []
+    for case in cases(given.n):
+        result = results[case.name] = tuned(case, problem, given.rule, given.lr)
+        means = (torch.tensor(result.band(method).mean, dtype=torch.float64) for method in (LOSSES, MIXING))
+        outcomes.append(Outcome(case, weighted_report(case.graph, given.n, case.shares, given.rule), *means))
+    rows = [[name, *_cells(result)] for name, result in results.items()]
+    about = f"{spread.about_seeds(given.seeds)}; the best learning rate is in brackets"
+    figures.report(["graph, weights", *METHODS], rows, about, given.out / "errors.json")
     try:
-        given.out.mkdir(parents=True, exist_ok=True)
-        for draw, name in ((curves, "errors"), (draw_penalties, "penalties")):
-            print(f"drawn in {os.path.relpath(draw(outcomes, given.out / f'{name}.{given.format}'))}")
+        errors = draw_errors(results, given.out / f"errors.{given.format}", measure)
+        penalties = draw_penalties(outcomes, given.out / f"penalties.{given.format}")
+        for file in (errors, penalties):
+            print(f"drawn in {os.path.relpath(file)}")
     except ImportError:
         print("No figures: pip install matplotlib")
     return outcomes

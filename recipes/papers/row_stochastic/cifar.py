@@ -34,9 +34,10 @@ class Cifar:
 
     def losses(self, plan: Plan, shares: Tensor) -> Tensor:
         """Return the weighted training loss in each step, averaged over the seeds."""
-        return torch.stack([self._train(plan, shares, seed) for seed in range(self.seeds)]).mean(0)
+        return torch.stack([self.train(plan, shares, seed) for seed in range(self.seeds)]).mean(0)
 
-    def _train(self, plan: Plan, shares: Tensor, seed: int) -> Tensor:
+    def train(self, plan: Plan, shares: Tensor, seed: int, lr: float = _LR) -> Tensor:
+        """Return the weighted training loss in each step of one run."""
         from torchvision.models import resnet18
 
         torch.manual_seed(seed)
@@ -55,5 +56,5 @@ class Cifar:
             loss.backward()
             losses[step - 1] += shares[rank] * loss.item()
 
-        Simulation(plan, self.n, start, backward, lambda own: torch.optim.SGD(own, lr=_LR)).run(self.steps)
+        Simulation(plan, self.n, start, backward, lambda own: torch.optim.SGD(own, lr=lr)).run(self.steps)
         return losses

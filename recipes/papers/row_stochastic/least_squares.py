@@ -44,9 +44,9 @@ class LeastSquares:
         self.H, self.b, self.noise = torch.stack(hessians), torch.stack(linear), torch.stack(noises)
 
     def optimum(self, shares: Tensor) -> Tensor:
-        """The minimum of ``sum_i shares_i f_i``, shape (seeds, d)."""
-        H, b = torch.einsum("i,sijk->sjk", shares, self.H), torch.einsum("i,sij->sj", shares, self.b)
-        return torch.linalg.solve(H, b)
+        """The minimum of ``sum_i shares_i f_i``, shape (..., seeds, d)."""
+        H, b = torch.einsum("...i,sijk->...sjk", shares, self.H), torch.einsum("...i,sij->...sj", shares, self.b)
+        return torch.linalg.solve(H, b.unsqueeze(-1)).squeeze(-1)
 
     def error(self, x: Tensor, shares: Tensor) -> Tensor:
         """``sum_i shares_i ||x_i - optimum||^2``, the mean over seeds; ``x`` has shape (n, seeds, d)."""
@@ -63,13 +63,34 @@ def recursion(problem: LeastSquares, W: Tensor, factors: Tensor, shares: Tensor,
         shares: the objective's weights, summing to one.
         lr: learning rate.
     """
-    x = torch.zeros(problem.seeds, problem.n, problem.d, dtype=torch.float64)
+    return errors_by_seed(problem, W, lr * factors.double(), shares).mean(0)
+
+
+def errors_by_seed(
+    problem: LeastSquares, W: Tensor, rates: Tensor, shares: Tensor, *, tracking: bool = False
+) -> Tensor:
+    """Return the errors of :func:`recursion` for each seed, shape (..., seeds, steps). Leading dimensions are separate runs.
+
+    Args:
+        problem: What to train.
+        W: Mixing matrices, shape (..., n, n).
+        rates: The learning rate of each rank, shape (..., n).
+        shares: The objective's weights, shape (..., n).
+        tracking: Whether to add ``GradientTracking("semi")``.
+    """
+    W = W.unsqueeze(-3)
+    optimum = problem.optimum(shares).unsqueeze(-2)
+    x = tracker = previous = torch.zeros_like(problem.b)
     errors = []
     for t in range(problem.steps):
-        gradient = torch.einsum("sijk,sik->sij", problem.H, x) - problem.b + problem.noise[:, t]
-        x = W @ (x - lr * factors.double()[:, None] * gradient)
-        errors.append(problem.error(x.transpose(0, 1), shares))
-    return torch.stack(errors)
+        gradient = torch.einsum("sijk,...sik->...sij", problem.H, x) - problem.b + problem.noise[:, t]
+        update = rates[..., None, :, None] * gradient
+        if tracking:
+            tracker = W @ tracker + update - previous
+            previous = update
+        x = W @ (x - (tracker if tracking else update))
+        errors.append(((x - optimum).square().sum(-1) * shares.unsqueeze(-2)).sum(-1))
+    return torch.stack(errors, -1)
 
 
 def simulated(

@@ -28,9 +28,8 @@ class Case:
     shares: list[float]
 
     def weighted_losses(self, rule: NodeRule) -> Plan:
-        """Strategy I: doubly stochastic mixing, gradients times ``n share``; equal shares get the base of Strategy II."""
-        uniform = max(self.shares) - min(self.shares) < 1e-12
-        peers = NodeWeighted(self.graph, self.shares, rule=rule) if uniform else self.graph
+        """Strategy I: doubly stochastic mixing, by the rule of Strategy II at equal shares; gradients times ``n share``."""
+        peers = NodeWeighted(self.graph, counts=[1] * len(self.shares), rule=rule)
         return Plan([Sync(topology=peers)], [LossWeights(self.shares)])
 
     def weighted_mixing(self, rule: NodeRule) -> Plan:
