@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import select
 import sys
 import warnings
 from collections.abc import Callable, Sequence
@@ -18,6 +17,7 @@ from lightning_dopt.cli.models import exported
 from lightning_dopt.cli.parsers import OneLine
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.pretrained import causal_lm
+from lightning_dopt_command.system import terminal
 
 _QUIT = ("exit", "quit", "/exit", "/quit", "/bye")
 _PASTE_GAP = 0.05
@@ -58,7 +58,7 @@ def _converse(respond: Callable[[str], None]) -> None:
         return
     with suppress(ImportError):  # it gives input() line editing; Windows lacks it
         import_module("readline")
-    usage = "exit or Ctrl-D quits."
+    usage = f"exit or {terminal.END_OF_INPUT} quits."
     is_conversation = isinstance(respond, responders.Conversation)
     if is_conversation:
         usage = f"{responders.NEW} starts a new conversation. {usage}"
@@ -87,16 +87,9 @@ def _converse(respond: Callable[[str], None]) -> None:
 def _read_message() -> str:
     """Read a line, with all lines that were pasted together with it."""
     lines = [input("> ")]
-    while _has_more_input():
+    while terminal.has_input(_PASTE_GAP):
         lines.append(input())
     return "\n".join(lines)
-
-
-def _has_more_input() -> bool:
-    try:
-        return bool(select.select([sys.stdin], [], [], _PASTE_GAP)[0])
-    except OSError:  # Windows can only wait for sockets
-        return False
 
 
 def _parser() -> OneLine:

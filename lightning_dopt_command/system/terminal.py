@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import io
 import os
 import re
+import select
 import shlex
 import subprocess
 import sys
+import time
 from collections.abc import Iterable
 from typing import TextIO
 
@@ -17,6 +20,7 @@ from lightning_dopt_command import system
 if sys.platform == "win32":
     import msvcrt
 
+END_OF_INPUT = "Ctrl-Z with Enter" if system.IS_WINDOWS else "Ctrl-D"
 _PLAIN = re.compile(r"(?!-[^-]+\.)[\w+=:./\\-]+")
 """Words that cmd and PowerShell pass on as they are. PowerShell would divide a word such as ``-a.b``."""
 _ESCAPES = 0x4
@@ -47,6 +51,20 @@ def use_utf8() -> None:
             stream.reconfigure(encoding="utf-8", errors="replace")
 
 
+def write(text: str) -> None:
+    """Write to the standard output, and flush it.
+
+    Raises:
+        BrokenPipeError: its reader has closed it, which Windows reports as an invalid argument.
+    """
+    try:
+        print(text, end="", flush=True)
+    except OSError as error:
+        if system.IS_WINDOWS and error.errno == errno.EINVAL:
+            raise BrokenPipeError from error
+        raise
+
+
 def has_escapes(stream: TextIO) -> bool:
     """Return whether a stream is a terminal that follows escape sequences. A console of Windows is asked to."""
     if not stream.isatty() or os.environ.get("TERM") == "dumb":
@@ -60,6 +78,17 @@ def has_escapes(stream: TextIO) -> bool:
         is_console = kernel.GetConsoleMode(handle, ctypes.byref(mode))
         return bool(is_console and kernel.SetConsoleMode(handle, mode.value | _ESCAPES))
     return True
+
+
+def has_input(seconds: float) -> bool:
+    """Return whether the terminal has unread input, or gets some within this time."""
+    if sys.platform == "win32":  # where select only takes sockets
+        time.sleep(seconds)
+        return bool(msvcrt.kbhit())
+    try:
+        return bool(select.select([sys.stdin], [], [], seconds)[0])
+    except OSError:  # the input of an editor's console has no descriptor
+        return False
 
 
 def reason(error: OSError) -> str:

@@ -403,10 +403,12 @@ def test_static_texts_need_no_torch_and_bear_a_closed_pipe() -> None:
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     done = subprocess.run([sys.executable, "-c", check], env=environment, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
-    line = f"{shlex.quote(sys.executable)} -m lightning_dopt_command list | head -1"
-    done = subprocess.run(line, shell=True, env=environment, capture_output=True, text=True, check=False)
-    assert done.stdout.count("\n") == 1
-    assert done.stderr == ""
+    source, sink = os.pipe()
+    os.close(source)
+    command = [sys.executable, "-m", "lightning_dopt_command", "list"]
+    done = subprocess.run(command, env=environment, stdout=sink, stderr=subprocess.PIPE, text=True, check=False)
+    os.close(sink)
+    assert (done.returncode, done.stderr) == (1, "")
 
 
 def test_optimizers_print_without_addresses() -> None:
