@@ -73,7 +73,7 @@ class Folder:
         with ExitStack() as undo:
             undo.callback(os.close, self.lock)
             self._take_lock()
-            (self.path / layout.LAUNCHER).unlink(missing_ok=True)  # a killed launcher leaves it
+            held.remove(self.path / layout.LAUNCHER)  # a killed launcher leaves it
             self.name = self._given_name or self._earlier_name() or _new_name()
             undo.pop_all()
         return self
@@ -116,7 +116,7 @@ class Folder:
             if status:
                 mark.touch()
             else:
-                mark.unlink(missing_ok=True)
+                held.remove(mark)
 
     def progress(self) -> progress.CommandProgress:
         """Return how far the command has come. One with an earlier release only tells that it has joined."""

@@ -8,6 +8,7 @@ from contextlib import suppress
 from lightning_dopt_command.hosted.folder import Folder
 from lightning_dopt_command.hosted.launcher import Launcher
 from lightning_dopt_command.store import places, stores
+from lightning_dopt_command.system import held
 
 KEY = "command-ended"
 """The object with the number of fits that the host's command has had."""
@@ -17,7 +18,7 @@ _ANSWER_SECONDS = 5.0
 
 def withdraw(folder: Folder) -> None:
     """Remove the note of an earlier command, before the host serves."""
-    (folder.path / places.OBJECTS / KEY).unlink(missing_ok=True)
+    held.remove(folder.path / places.OBJECTS / KEY)
 
 
 async def announce(place: places.RunPlace, fits: int) -> None:

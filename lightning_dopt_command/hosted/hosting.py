@@ -15,7 +15,7 @@ from lightning_dopt_command.relay.roster import Roster
 from lightning_dopt_command.relay.switchboard import Switchboard
 from lightning_dopt_command.store import log, places
 from lightning_dopt_command.store.host import false_start, needs, repair, server
-from lightning_dopt_command.system import terminal
+from lightning_dopt_command.system import held, terminal
 
 INVITATION = "invitation"
 FOUNDER = f"{places.OBJECTS}/founder"
@@ -45,11 +45,11 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
     if options.command:
         folder.write(FOUNDER, folder.name)
     else:
-        (folder.path / FOUNDER).unlink(missing_ok=True)
+        held.remove(folder.path / FOUNDER)
     if options.machines > 1:
         folder.write(MACHINES, str(options.machines))
     else:
-        (folder.path / MACHINES).unlink(missing_ok=True)
+        held.remove(folder.path / MACHINES)
     host_end.withdraw(folder)
     roster = Roster(folder.path / layout.MACHINES, options.machines, folder.name if options.command else "")
     switchboard = Switchboard(roster, folder.name, launcher.word, options.lockstep)
@@ -97,7 +97,7 @@ def _keep_kind_of_run(options: HostOptions, folder: Folder) -> None:
     elif mark.exists() and layout.fit_folder(folder.path, 1).exists():
         raise RefusalError(f"the run in {folder.typed} began with --lockstep; add that, or use a different --dir")
     else:
-        mark.unlink(missing_ok=True)
+        held.remove(mark)
 
 
 def _invite(service: server.Host, options: HostOptions, folder: Folder, launcher: Launcher) -> None:

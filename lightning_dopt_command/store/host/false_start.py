@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 from lightning_dopt_command.store import kept, log, packs, progress, series
 from lightning_dopt_command.store.host.objects import OBJECTS, begin_history, runs_in
+from lightning_dopt_command.system import held
 
 _OF_THE_HOST = (log.RUN, log.FOUNDER, log.MACHINES, kept.BUDGET, series.RUNS)
 
@@ -23,11 +23,11 @@ def remove(folder: Path) -> bool:
     begin_history(folder / OBJECTS)
     for path in run.glob("[!.]*"):
         if path.is_dir() and path.name not in _OF_THE_HOST:
-            shutil.rmtree(path)
+            held.remove_folder(path)
         elif path.name not in _OF_THE_HOST:
-            path.unlink()
+            held.remove(path)
     # These go last, so that an interruption leads to the same result.
-    (run / log.RUN).unlink()
-    (folder / progress.LACKED_MEMORY).unlink(missing_ok=True)
-    (folder / progress.FIRST_STEPS).unlink()
+    held.remove(run / log.RUN)
+    held.remove(folder / progress.LACKED_MEMORY)
+    held.remove(folder / progress.FIRST_STEPS)
     return True

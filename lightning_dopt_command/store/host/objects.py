@@ -170,7 +170,7 @@ class Objects:
             file.write_bytes(content)
             return self._publish(key, file, replace)
         finally:
-            file.unlink(missing_ok=True)
+            held.remove(file)
 
     def _publish(self, key: str, file: Path, replace: bool) -> bool:
         path = self.root / key

@@ -10,6 +10,7 @@ from pathlib import Path
 from lightning_dopt_command.store import log, packs, series, status
 from lightning_dopt_command.store.client import Checksum
 from lightning_dopt_command.store.host.objects import OBJECTS, begin_history, finish_rewind, runs_in
+from lightning_dopt_command.system import held
 
 LAST_SECONDS = 120.0
 """Files are checked if they were written this long before the last one, or later."""
@@ -41,7 +42,7 @@ async def repair(folder: Path) -> str:
         line += f"; the run continues from before step {lost}"
     # These go last, so that a second power cut leads to the same repair.
     for key in damaged:
-        (run / key).unlink(missing_ok=True)
+        held.remove(run / key)
     return line
 
 
@@ -75,13 +76,13 @@ def _remove_index(run: Path, key: str) -> None:
     if kind == packs.RECORDS:
         shutil.rmtree(run / "snapshots" / names[0], ignore_errors=True)
     elif kind == "snapshots":
-        (run / key).unlink(missing_ok=True)
+        held.remove(run / key)
     elif kind in _INDEXES and names[-1][0].isdecimal():
         if kind == log.STATE_PARTS:
             del names[1:2]  # its index does not name the writer
         index = run.joinpath(_INDEXES[kind], *names[:-1])
         if index.is_file():
-            index.unlink()
+            held.remove(index)
 
 
 def _first_lost_round(run: Path, damaged: list[str]) -> int | None:
@@ -97,6 +98,6 @@ def _remove_rounds(run: Path, first: int) -> None:
             if (log.step_of(path.name) or 0) < first:
                 continue
             if path.is_dir():
-                shutil.rmtree(path)
+                held.remove_folder(path)
             else:
-                path.unlink()
+                held.remove(path)

@@ -10,6 +10,7 @@ import time
 
 from lightning_dopt_command.store.host.objects import Objects
 from lightning_dopt_command.store.host.ranges import Ranges
+from lightning_dopt_command.system import held
 
 UNFINISHED = 1024
 """Uploads that the host keeps at once."""
@@ -60,7 +61,7 @@ class Upload:
     def discard(self) -> None:
         """Delete the bytes that have arrived."""
         self.arrived = Ranges()
-        self._file.unlink(missing_ok=True)
+        held.remove(self._file)
 
     def _write(self, start: int, data: bytes) -> None:
         self._file.touch()

@@ -17,6 +17,7 @@ from typing import Any
 from filelock import FileLock, Timeout
 
 from lightning_dopt import files as readers
+from lightning_dopt_command.system import held
 
 from ..._common.errors import InputError
 from . import stored
@@ -118,4 +119,4 @@ def _write(entry: Path, write: Callable[[Path], None]) -> None:
     with tempfile.TemporaryDirectory(prefix=f"{entry.name}.part", dir=entry.parent, ignore_cleanup_errors=True) as part:
         write(Path(part))
         if not stored.is_whole(entry):
-            os.rename(part, entry)
+            held.replace(part, entry)
