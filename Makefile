@@ -144,7 +144,7 @@ UNDER_WINE = OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -q tests/windows/under_wi
 
 windows: $(NEEDS)test  ## under Wine, from the wheel: hosted runs with Linux, the tutorial, and the cases of `make test`
 	$(UNDER_WINE)
-	$(BIN)/python -m tests.windows -q -ra $(PARALLEL) -m "(not slow or smoke) and not pretrained"
+	$(BIN)/python -m tests.windows -q -ra --timeout 900 $(PARALLEL) -m "(not slow or smoke) and not pretrained"
 
 windows-join: $(NEEDS)test  ## one of these runs
 	$(UNDER_WINE) -k joins_linux

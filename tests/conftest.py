@@ -10,6 +10,9 @@ import zlib
 from collections.abc import Iterator
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+os.environ.setdefault(
+    "DISABLE_MPS", "1"
+)  # on a Mac, the accelerator "auto" would take it, and most strategies refuse it
 gc.disable()  # importing torch and collecting tests create millions of objects that all stay
 
 import pytest

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import resource
 import socket
 import subprocess
 import sys
@@ -40,6 +39,8 @@ Result = dict[str, Any]
 
 def machine(words: list[str]) -> None:
     """Run ``dopt fit`` in this process, and write what it has used."""
+    import resource  # Windows lacks it, and can still print the table
+
     *_, training = map(import_module, IMPORTS)
     imports = psutil.Process().memory_info().rss
     del sys.argv[1:]

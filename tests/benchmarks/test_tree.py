@@ -51,7 +51,7 @@ def test_only_the_main_job_stands_at_the_top() -> None:
 def test_the_folders_are_those_of_the_package() -> None:
     folders = {path.parent for path in modules() if path.parts[0] not in AT_THE_TOP}
     assert not [folder for folder in folders if not (BENCHMARKS / folder / "__init__.py").is_file()]
-    homes = {str(folder): ROOT / "lightning_dopt" / folder for folder in folders} | {"recipes": ROOT / "recipes"}
+    homes = {folder.as_posix(): ROOT / "lightning_dopt" / folder for folder in folders} | {"recipes": ROOT / "recipes"}
     assert {name for name, home in homes.items() if not (home / "__init__.py").is_file()} == PROGRAMS
 
 

@@ -1,13 +1,10 @@
 """``dopt host`` and ``dopt join`` on loopback. The commands are small scripts without torch."""
 
-import fcntl
 import json
 import os
-import pty
 import signal
 import socket
 import sys
-import termios
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -204,8 +201,14 @@ sys.exit(5)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_arrives_once_and_nothing_is_restarted(machines, number):
+@pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGHUP"])
+def test_a_signal_arrives_once_and_nothing_is_restarted(machines, name):
+    import fcntl
+    import pty
+    import termios
+
+    number = signal.Signals[name]
+
     def take_terminal():
         fcntl.ioctl(0, termios.TIOCSCTTY, 0)
         signal.signal(number, signal.SIG_DFL)  # the suite may run under nohup
@@ -258,6 +261,8 @@ subprocess.Popen(["sleep", "1000"], pass_fds=[lock.fileno()])
 
 @pytest.mark.slow
 def test_nothing_outlives_a_killed_launcher(machines):
+    import fcntl
+
     in_own_session = 'subprocess.Popen(["sleep", "1000"], pass_fds=[lock.fileno()], start_new_session=True)'
     joiner = machines.join(".", *python(f"{HOLDS_A_LOCK}{in_own_session}; join(); until('never')"))
     machines.has("b/joined")
@@ -334,7 +339,7 @@ def test_the_host_does_not_wait_for_ever_for_a_dead_machine(machines):
         ("host --restarts -1", "--restarts -1: must be at least 0"),
         ("host --name a/b", "--name 'a/b': must be"),
         ("host -- no-such-program", "no-such-program: command not found"),
-        ("host --dir file/run", "--dir file/run: Not a directory"),
+        ("host --dir file/run", f"--dir {Path('file/run')}: {'Not a directory' if os.name == 'posix' else ''}"),
         ("join -- true", "needs the invitation"),
         ("join s3://bucket/run", "add the command after --"),
         ("join s3://bucket/run --address localhost:1 -- true", "--address only works together with an invitation"),
@@ -348,7 +353,7 @@ def test_bad_input_ends_with_one_line(tmp_path, monkeypatch, capfd, words, messa
     monkeypatch.delenv("DOPT_INVITATION", raising=False)
     Path("file").touch()
     with pytest.raises(SystemExit) as end:
-        dopt.main(words.split())
+        dopt.main([sys.executable if word == "true" else word for word in words.split()])
     assert end.value.code == 2
     (line,) = capfd.readouterr().err.splitlines()
     assert message in line

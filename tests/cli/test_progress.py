@@ -1,15 +1,12 @@
 """``dopt fit`` says how far it is, in a file and in a terminal, and how it has ended."""
 
 import csv
-import fcntl
 import os
-import pty
 import re
 import shlex
 import signal
 import struct
 import sys
-import termios
 import threading
 import warnings
 from pathlib import Path
@@ -246,6 +243,10 @@ def test_a_finished_run_says_so_again_and_an_own_bar_stays(capsys):
 @pytest.mark.slow
 @pytest.mark.parametrize("columns", [80, 40])
 def test_a_terminal_has_one_line_below_other_output(columns, tmp_path):
+    import fcntl
+    import pty
+    import termios
+
     screen, terminal = pty.openpty()
     fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", 24, columns, 0, 0))
     words = shlex.split(f"{FIT} --trainer.strategy local_sgd --trainer.devices 1 --trainer.max_epochs 3")

@@ -11,6 +11,9 @@ import pytest
 from lightning_dopt import ProcessGroupWorld
 from lightning_dopt.comm.threads import batch_threads
 
+if not hasattr(os, "SCHED_BATCH"):
+    pytest.skip("only Linux has a scheduling policy for batch jobs", allow_module_level=True)
+
 
 def policies(_: ProcessGroupWorld, policy: int) -> tuple[int, set[int]]:
     """The policy of the thread that creates a world, and those of the new threads."""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lightning_dopt_command import atomic
+from lightning_dopt_command import atomic, system
 
 
 def test_an_interrupted_write_leaves_only_the_old_file(tmp_path):
@@ -18,4 +18,5 @@ def test_an_interrupted_write_leaves_only_the_old_file(tmp_path):
         write_half()
     assert list(path.parent.iterdir()) == [path]
     assert path.read_bytes() == b"old"
-    assert path.stat().st_mode & 0o777 == 0o600
+    if not system.IS_WINDOWS:  # which has no modes
+        assert path.stat().st_mode & 0o777 == 0o600

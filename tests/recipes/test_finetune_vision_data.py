@@ -67,6 +67,8 @@ def tiny(name: str = "resnet10t", **options) -> Finetune:
 )
 def test_splits_and_classes_of_folders(files: str, read: str, warning: str, capsys) -> None:
     save(files)
+    if files == "A/1 a/2" and Path("photos/A").samefile("photos/a"):
+        pytest.skip("this file system ignores case")
     assert found() == read
     said = capsys.readouterr().err
     assert warning in said if warning else "warning" not in said

@@ -78,7 +78,7 @@ def test_max_bytes_reads_the_first_files_only(folder):
 
 def test_the_standard_library_is_the_default_without_its_tests():
     files = TextFolder().files
-    assert files == sorted(files)
+    assert files == sorted(files, key=lambda file: file.parts)
     assert any(file.name == "argparse.py" for file in files)
     assert not any({"site-packages", "test", "tests"} & set(file.parts[-3:-1]) for file in files)
     assert 4e6 < sum(file.stat().st_size for file in files) < 4e7

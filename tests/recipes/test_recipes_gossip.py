@@ -179,6 +179,7 @@ def test_what_grows_is_refused(scaling: list[gossip_scaling.Row]) -> None:
         gossip_scaling.check([gossip_scaling.Row("one-peer exponential", *list(vars(r).values())[1:]) for r in grown])
 
 
+@pytest.mark.slow
 def test_link_times(scaling: list[gossip_scaling.Row]) -> None:
     times = {(r.arm, r.n): r.link_ms for r in scaling}
     for n in (4, 5):

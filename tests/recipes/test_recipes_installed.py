@@ -76,8 +76,8 @@ def test_recipes_of_the_working_directory_go_first(tmp_path: Path, package: bool
     code = "from importlib.util import find_spec; from lightning_dopt_command import recipe_imports as r; r.install()\n"
     code += "print(find_spec('recipes.vision').origin, find_spec('recipes.llm').origin, find_spec('recipes.no'))"
     assert python(code, tmp_path).split() == [
-        f"{tmp_path}/recipes/vision.py",
-        f"{ROOT}/recipes/llm/__init__.py",
+        str(tmp_path / "recipes/vision.py"),
+        str(ROOT / "recipes/llm/__init__.py"),
         "None",
     ]
 

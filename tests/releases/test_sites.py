@@ -55,7 +55,7 @@ def test_a_hosted_run_of_format_2_is_exported_and_continued(tmp_path):
 
     run = Run(plans.slow_link(), expected["step"] + 20, tensors=small)
     for file in filter(Path.is_file, (tmp_path / "run").rglob("*")):
-        run.bucket.write(str(file.relative_to(tmp_path / "run")), file.read_bytes())
+        run.bucket.write(file.relative_to(tmp_path / "run").as_posix(), file.read_bytes())
     site = run_virtually(run.site(0))
     assert site.skipped >= expected["step"]
     assert site.head.reached == run.steps

@@ -13,6 +13,8 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import BatchSampler, DataLoader
 
+_FABRIC = os.path.join("lightning", "fabric")
+
 
 def seed() -> None:
     """Seed all global generators."""
@@ -42,7 +44,7 @@ def leaving_nothing() -> Iterator[None]:
 def _unwrap(cls: type) -> None:
     """Undo Lightning's wrappers around a class and its subclasses: it leaves them in place if a hook for a loader raises."""
     for name in ("__init__", "__setattr__", "__delattr__"):
-        while "lightning/fabric" in getattr(getattr(vars(cls).get(name), "__code__", None), "co_filename", ""):
+        while _FABRIC in getattr(getattr(vars(cls).get(name), "__code__", None), "co_filename", ""):
             setattr(cls, name, vars(cls)[name].__wrapped__)
         if f"__old{name}" in vars(cls):
             delattr(cls, f"__old{name}")

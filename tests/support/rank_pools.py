@@ -18,6 +18,7 @@ from multiprocessing import connection, get_context
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch.distributed as dist
 
 from lightning_dopt import ProcessGroupWorld
@@ -99,7 +100,7 @@ class _Pool:
 
     @property
     def threads(self) -> int:
-        return len(os.listdir(f"/proc/{self.processes[0].pid}/task"))
+        return psutil.Process(self.processes[0].pid).num_threads()
 
     def run(self, function: Callable[..., Any], args: tuple[Any, ...], timeout: float) -> list[Any]:
         job = pickle.dumps((function, args))

@@ -32,6 +32,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._jumps = _Jumps()
         super().__init__(self._jumps)
+        self._clock_resolution = 1e-9  # on Windows, timers would fire 16 ms early, and this clock would not move
 
     def time(self) -> float:
         """Return the virtual time."""

@@ -11,7 +11,8 @@ def main():
     if reason := wine.missing():
         sys.exit(f"python -m tests.windows: {reason}")
     wine.set_up()
-    # Away from the sources, which would hide the wheel.
+    wine.install_libraries(wine.EXTRAS)
+    # The tests expect the folders of a checkout, so the files of the wheel take the places of their sources.
     copy = wine.FOLDER / "checkout"
     shutil.rmtree(copy, ignore_errors=True)
     listed = subprocess.check_output(["git", "ls-files", "--cached", "--others", "--exclude-standard"], cwd=wine.ROOT)
@@ -20,7 +21,9 @@ def main():
             (copy / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(wine.ROOT / name, copy / name)
     for name in ("lightning_dopt", "lightning_dopt_command"):
-        (copy / name).symlink_to(wine.PACKAGES / name)
+        shutil.copytree(wine.PACKAGES / name, copy / name)
+    shutil.copytree(copy / "lightning_dopt" / "recipes", copy / "recipes", dirs_exist_ok=True)
+    shutil.rmtree(copy / "lightning_dopt" / "recipes")
     with wine.Sandbox() as sandbox:
         # The tests read the repository without naming an encoding. A test of the source checks that the package does.
         pytest = sandbox.start([*wine.PYTHON, "-m", "pytest", *sys.argv[1:]], None, {"PYTHONUTF8": "1"}, cwd=copy)

@@ -13,17 +13,17 @@ _LACKING = re.compile(
 )
 
 _REASONS = {
-    "the test expects / in a path": (
-        "test_tree.py::test_the_folders_are_those_of_the_package",
-        "test_report.py::test_refused_in_one_line[logs/none",
-        "test_saved_logs.py::test_a_bad_file_costs_a_warning",
+    "Windows has no modes that show a file or a folder to be private": (
+        "test_own_code.py::test_installed_packages_come_first",
+        "test_store.py::test_the_folder_is_a_folder_store_and_the_invitation_survives_a_restart",
     ),
-    "Windows has no modes that show a folder to be private": ("test_own_code.py::test_installed_packages_come_first",),
+    "Windows cannot flush a folder": ("test_whole_files.py::test_a_file_gets_its_folder_and_is_on_disk",),
+    "Wine makes no symbolic links, and Windows needs a privilege": ("test_whole_files.py::test_links_are_followed",),
+    "Windows has no /dev/fd": ("test_text.py::test_a_pipe_is_read_once",),
     "fixed ranks by invitation and `dopt slow` need Linux": (
-        "test_relayed.py",
+        "test_relayed.py::test_an_unknown_address_of_gloo",
         "test_fixed_ranks",
         "test_dopt_slow",
-        "test_total_bytes.py",
     ),
 }
 """Parts of the names of further tests that cannot pass."""

@@ -2,7 +2,10 @@
 
 import ast
 import os
+import subprocess
+import sys
 from pathlib import PurePosixPath, PureWindowsPath
+from types import SimpleNamespace
 
 import pytest
 
@@ -76,6 +79,12 @@ def test_words_for_cmd_and_powershell(windows, word, typed):
     assert terminal.quote(word) == typed
 
 
+def test_the_shell_of_this_system_passes_a_printed_command_on():
+    words = ["my run", "C:\\my runs\\", "a&b", "[1, 2]", "a|b>c", ""]
+    command = terminal.join([sys.executable, "-S", "-c", "import sys; print(sys.argv[1:])", *words])
+    assert subprocess.check_output(command, shell=True, text=True).strip() == str(words)
+
+
 @pytest.fixture
 def scanner(windows, monkeypatch):
     """A list with the number of renames that still fail."""
@@ -105,6 +114,17 @@ def test_a_save_outlasts_a_scanner(scanner, tmp_path):
     assert {file.name: file.read_bytes() for file in tmp_path.iterdir()} == {"last.ckpt": b"new"}
 
 
+@pytest.mark.skipif(not system.IS_WINDOWS, reason="other systems replace and delete open files")
+@pytest.mark.parametrize(("change", "left"), [(lambda path: save(path, b"new"), [b"new"]), (held.remove, [])])
+def test_a_change_waits_for_a_real_reader(change, left, tmp_path, monkeypatch):
+    save(tmp_path / "last.ckpt", b"old")
+    with open(tmp_path / "last.ckpt", "rb") as reader:
+        monkeypatch.setattr(held, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=lambda _: reader.close()))
+        change(tmp_path / "last.ckpt")
+        assert reader.closed
+    assert [file.read_bytes() for file in tmp_path.iterdir()] == left
+
+
 def test_a_reader_that_stays_costs_neither_the_old_file_nor_the_new(scanner, tmp_path, monkeypatch):
     save(tmp_path / "last.ckpt", b"old")
     monkeypatch.setattr(held, "PATIENCE", 0.02)
@@ -121,5 +141,5 @@ def test_what_needs_linux_is_refused_in_one_line(windows, capfd):
     with pytest.raises(ValueError, match=r"^SlowLinkStrategy\(start_method='fork'\): Windows cannot fork; [^\n]*$"):
         SlowLinkStrategy(start_method="fork")
     with pytest.raises(SystemExit, match="125"):
-        main(["slow", "--mbit=10", "--", "true"])
+        main(["slow", "--mbit=10", "--", sys.executable])
     assert capfd.readouterr().err.startswith("dopt slow: needs Linux, not Windows;")

@@ -1,12 +1,16 @@
 """Hosted runs between Linux and Windows, from the wheel. Only ``make windows`` collects this file."""
 
+import os
+import pty
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
 import time
-from contextlib import suppress
+import tty
+from contextlib import contextmanager, suppress
 
 import psutil
 import pytest
@@ -25,45 +29,6 @@ ROUNDING = {"rtol": 0, "atol": 1e-6}
 """For the last few values of a tensor, the two builds of torch round a product and a sum differently."""
 LOCAL = ["--bind", "127.0.0.1"]
 
-SCRIPT = """
-import os, sys, time
-from pathlib import Path
-
-import torch
-from lightning.pytorch import LightningModule, Trainer, seed_everything
-
-class Model(LightningModule):
-    def __init__(self):
-        super().__init__()
-        self.net = torch.nn.Sequential(torch.nn.Linear(8, 64), torch.nn.BatchNorm1d(64), torch.nn.Linear(64, 8))
-
-    def training_step(self, batch, index):
-        time.sleep(0.05)
-        return (self.net(batch) - batch).square().mean()
-
-    def on_train_batch_end(self, *_):
-        with open("steps", "a") as file:
-            print(self.global_step, os.getpid(), torch.distributed.get_backend(), file=file)
-        if Path("crash").exists() and Path("dopt_run/restart/checkpoint/about.json").exists():
-            Path("crash").unlink()
-            os._exit(9)
-        # Let the test act before the run is over.
-        if Path("hold").exists():
-            time.sleep(0.7)
-
-    def configure_optimizers(self):
-        return torch.optim.AdamW(self.parameters(), 1e-2)
-
-if __name__ == "__main__":
-    seed_everything(0)
-    model = Model()
-    workers = {"num_workers": int(sys.argv[1]), "persistent_workers": sys.argv[1] != "0"}
-    loader = torch.utils.data.DataLoader(torch.randn(256, 8), batch_size=8, shuffle=True, **workers)
-    quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
-    Trainer(strategy="slow_link", max_steps=200, **quiet).fit(model, loader)
-    torch.save(model.state_dict(), "weights.pt")
-"""
-
 
 @pytest.fixture(scope="module")
 def sandbox():
@@ -74,16 +39,21 @@ def sandbox():
         yield made
 
 
+@pytest.fixture(scope="module")
+def extras(sandbox):
+    wine.install_libraries(wine.EXTRAS)
+
+
 class Machine:
     """A folder, and the last command that has started in it."""
 
     def __init__(self, sandbox, system, folder):
         self.sandbox, self.system, self.folder = sandbox, system, folder
-        self.variables = {}
+        self.variables = {"PYTHONPATH": str(wine.ROOT)} if system == "linux" else {}
         self.process = None
         self._logs = 0
         folder.mkdir()
-        (folder / "train.py").write_text(SCRIPT)
+        shutil.copy(wine.ROOT / "tests" / "windows" / "train.py", folder)
 
     def _start(self, words):
         self._logs += 1
@@ -123,8 +93,19 @@ class Machine:
         self.until((self.folder / "dopt_run" / "invitation").exists)
         return (self.folder / "dopt_run" / "invitation").read_text().strip()
 
+    def wait(self):
+        """Return the exit status, once the log is complete."""
+        self.process.copier.wait()
+        return self.process.wait()
+
+    @contextmanager
+    def paused(self):
+        (self.folder / "pause").touch()
+        yield
+        (self.folder / "pause").unlink()
+
     def succeeds(self):
-        assert self.process.wait() == 0, self.said
+        assert self.wait() == 0, self.said
         return torch.load(self.folder / "weights.pt")
 
     def processes(self, word):
@@ -159,7 +140,9 @@ def test_windows_joins_linux_and_resumes_after_a_crash(machines):
     (windows.folder / "crash").touch()
     linux.train("host", *LOCAL, "--machines", 2)
     windows.train("join", linux.invitation())
-    windows.until(lambda: len({process for _, process, _ in windows.steps}) == 2)
+    windows.until(lambda: not (windows.folder / "crash").exists())
+    with linux.paused():
+        windows.until(lambda: len({process for _, process, _ in windows.steps}) == 2)
     for machine in machines:
         (machine.folder / "hold").unlink()
 
@@ -170,6 +153,7 @@ def test_windows_joins_linux_and_resumes_after_a_crash(machines):
     assert "self-check passed" in windows.said
 
 
+@pytest.mark.usefixtures("extras")
 def test_windows_hosts_through_ctrl_c_and_a_killed_launcher(machines):
     linux, windows = machines
     for machine in machines:
@@ -177,7 +161,7 @@ def test_windows_hosts_through_ctrl_c_and_a_killed_launcher(machines):
     windows.train("host", *LOCAL, workers=1)
     windows.until(lambda: len(windows.steps) > 8)
     windows.launcher().send_signal(signal.SIGINT)  # which Wine turns into Ctrl-C
-    windows.process.wait(120)
+    windows.wait()
     assert "KeyboardInterrupt" in windows.said
     assert "starting it again" not in windows.said
     assert not windows.processes("python")
@@ -193,7 +177,9 @@ def test_windows_hosts_through_ctrl_c_and_a_killed_launcher(machines):
     stopped_at = len(windows.steps)
     windows.train("host", *LOCAL)
     windows.until(lambda: len(windows.steps) > stopped_at)
-    linux.train("join", windows.invitation())
+    with windows.paused():
+        linux.train("join", windows.invitation())
+        linux.until(lambda: linux.steps)
     linux.until(lambda: len(linux.steps) > 8)
     assert len(samples_of(windows.run("status", "dopt_run"))) == 2
     for machine in machines:
@@ -216,12 +202,12 @@ def test_fixed_ranks_are_refused_on_windows(machines):
     linux, windows = machines
     linux.start("host", *LOCAL, "--machines", 2, "--lockstep")
     windows.train("join", linux.invitation())
-    assert windows.process.wait() != 0
-    windows.process.copier.wait()
+    assert windows.wait() != 0
     assert 'fixed ranks need Linux, not Windows; use strategy="slow_link"' in windows.said
 
 
 @pytest.mark.pretrained
+@pytest.mark.usefixtures("extras")
 def test_the_tutorial_with_a_linux_host(machines):
     from huggingface_hub import constants, snapshot_download
 
@@ -230,7 +216,7 @@ def test_the_tutorial_with_a_linux_host(machines):
         words[1:] for words in pages.commands(wine.ROOT / "docs" / "tutorial.md")
     )
     snapshot_download(ask_before[1], allow_patterns=["*.json", "*.txt", "*.jinja", "model.safetensors"])
-    linux.variables = {"HF_HUB_OFFLINE": "1"}
+    linux.variables |= {"HF_HUB_OFFLINE": "1"}
     windows.variables = {"HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": wine.path(constants.HF_HUB_CACHE)}
     for machine in machines:
         machine.run(*copy)
@@ -239,8 +225,8 @@ def test_the_tutorial_with_a_linux_host(machines):
     invitation = linux.invitation()
     linux.until(lambda: "dopt join dopt1" in linux.said)
     windows.start(*shlex.split(re.search(r"dopt (join dopt1.*)", linux.said)[1]))
-    assert windows.process.wait() == 0, windows.said
-    assert linux.process.wait() == 0, linux.said
+    assert windows.wait() == 0, windows.said
+    assert linux.wait() == 0, linux.said
     assert invitation not in windows.said
     assert "have different data" not in windows.said
     assert "step 64 of 64" in windows.run(*status)
@@ -248,4 +234,29 @@ def test_the_tutorial_with_a_linux_host(machines):
     for machine in machines:
         machine.run(*export)
     torch.testing.assert_close(*(load_file(each.folder / "my_model" / "model.safetensors") for each in machines))
-    assert "dopt" in windows.run(*ask_after).splitlines()[-1].lower()
+    assert "dopt" in windows.run(*ask_after).strip().splitlines()[-1].lower()
+
+
+PASTED = """
+from lightning_dopt_command.system import terminal
+
+with open("lines", "w") as file:
+    for _ in range(2):
+        print(input("type>"), terminal.has_input(2.0), file=file)
+"""
+
+
+def test_a_console_tells_which_lines_were_pasted_together(sandbox, tmp_path):
+    keyboard, console = pty.openpty()
+    tty.setraw(console)  # or Linux would turn the key Enter into Ctrl-J
+    streams = dict.fromkeys(("stdin", "stdout", "stderr"), console)
+    command = [*sandbox.enter, *wine.PYTHON, "-c", PASTED]
+    process = subprocess.Popen(command, env=wine.variables(), cwd=tmp_path, **streams)
+    os.close(console)
+    with open(keyboard, "r+b", buffering=0) as terminal:
+        shown = b""
+        while b"type>" not in shown:
+            shown += terminal.read(1000)
+        terminal.write(b"one\rtwo\r")
+        assert process.wait(100) == 0
+    assert (tmp_path / "lines").read_text().splitlines() == ["one True", "two False"]

@@ -19,8 +19,9 @@ LOADER, SERVER = Path("/usr/lib/wine/wine64"), Path("/usr/lib/wine/wineserver64"
 PYTHON = [str(LOADER), str(WINDOWS / "python.exe")]
 DOPT = [str(LOADER), str(WINDOWS / "Scripts" / "dopt.exe")]
 VERSION = "3.11"
+EXTRAS = ("recipes", "finetune", "report", "sites", "test")
+EXTRAS += ("diffusion", "split", "graphs", "agents", "sorting", "quantize", "trl")  # "elastic" has no wheel
 
-_EXTRAS = ("recipes", "finetune", "report", "sites", "test")
 # NumPy calls functions that only Microsoft's runtime has. The others would open windows, or ask for downloads.
 _NATIVE = ("ucrtbase", "vcruntime140", "vcruntime140_1", "msvcp140", "msvcp140_atomic_wait")
 _DISABLED = ("mscoree", "mshtml", "winemenubuilder.exe", "winedbg.exe")
@@ -71,6 +72,9 @@ class Sandbox:
         if as_root:
             self.enter += ["--user", "--preserve-credentials"]
         subprocess.run([*self.enter, SERVER, "--persistent"], env=variables(), check=True)
+        # Wine's services start with the first program, and would keep the pipe of its output open.
+        silent = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
+        subprocess.run([*self.enter, LOADER, "cmd", "/c", "exit"], env=variables(), check=True, **silent)
         return self
 
     def __exit__(self, *_):
@@ -96,16 +100,18 @@ class Sandbox:
 
 
 def set_up():
-    """Install what is missing, and the wheel of the present sources."""
+    """Install what is missing, and the wheel of the present sources.
+
+    The extras are left out, since Lightning would import several of them at each start.
+    """
     done = FOLDER / "constraints.txt"
     pins = (ROOT / "constraints.txt").read_bytes()
     if not (done.exists() and done.read_bytes() == pins):
         shutil.rmtree(FOLDER, ignore_errors=True)
         _install_python()
-        _install_libraries()
+        install_libraries()
         (FOLDER / "prefix").mkdir()
         with Sandbox() as sandbox:
-            sandbox.check([LOADER, "wineboot", "--init"])
             sandbox.check([LOADER, "winecfg", "-v", "win10"])
         done.write_bytes(pins)
     _install_wheel()
@@ -127,13 +133,13 @@ def _install_python():
     subprocess.run(["ld", "-m", "i386pep", "--shared", "--entry=0", f"--output={library}", exports], check=True)
 
 
-def _install_libraries():
-    """Unlike pip, uv evaluates the markers of requirements for another system."""
+def install_libraries(extras=()):
+    """Install the requirements with uv, which unlike pip evaluates their markers for another system."""
     pins = ["--constraint", ROOT / "constraints.txt"]
     subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", *pins, "uv"], check=True)
     words = ["--python-platform", "x86_64-pc-windows-msvc", "--python-version", VERSION, "--only-binary", ":all:"]
     words += ["--target", PACKAGES, *pins, "--requirements", ROOT / "pyproject.toml"]
-    words += [f"--extra={name}" for name in _EXTRAS]
+    words += [f"--extra={name}" for name in extras]
     subprocess.run([sys.executable, "-m", "uv", "pip", "install", "--quiet", *words, "pip"], check=True)
 
 

@@ -18,7 +18,7 @@ NAMES = DataNames("a key")
 class Images(data.Dataset):
     """Sorted by class, and augmented."""
 
-    def __init__(self, seed=0, rng=np.random, folder="/here"):
+    def __init__(self, seed=0, rng=None, folder="/here"):
         self.values = torch.randn(64, 300, generator=torch.Generator().manual_seed(seed))
         self.rng, self.folder = rng, folder
         self.readers = set()
@@ -28,7 +28,7 @@ class Images(data.Dataset):
 
     def __getitem__(self, index):
         self.readers.add(os.getpid())
-        scale = self.rng.uniform(0.5, 1.5) * random.random() * torch.rand(())
+        scale = (self.rng or np.random).uniform(0.5, 1.5) * random.random() * torch.rand(())
         return {"image": self.values[index] * scale, "label": index // 16, "path": f"{self.folder}/{index}.png"}
 
 
