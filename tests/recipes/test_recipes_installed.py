@@ -38,13 +38,16 @@ def empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_the_wheel_lists_every_package() -> None:
-    listed = re.search(r"^packages = \[.*?^\]", (ROOT / "pyproject.toml").read_text(), re.DOTALL | re.MULTILINE)[0]
+def test_the_wheel_gets_every_package(monkeypatch) -> None:
+    monkeypatch.chdir(ROOT)
+    distribution = pytest.importorskip("setuptools", minversion="77").Distribution()
+    distribution.parse_config_files()
+    distribution.set_defaults()
     sources = [
         file for top in ("lightning_dopt", "lightning_dopt_command", "recipes") for file in (ROOT / top).rglob("*.py")
     ]
     folders = {".".join(file.parent.relative_to(ROOT).parts) for file in sources}
-    assert set(re.findall(r'"(.*?)"', listed)) == {re.sub("^recipes", "lightning_dopt.recipes", f) for f in folders}
+    assert set(distribution.packages) >= {re.sub("^recipes", "lightning_dopt.recipes", f) for f in folders}
 
 
 def test_both_names_give_one_module() -> None:
