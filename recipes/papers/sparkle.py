@@ -27,7 +27,6 @@ _TARGETS = {0.3: 5e-3, 0.03: 1e-4}
 """The error to reach, by the level of noise."""
 _SCALES = (0.18, 0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8)
 """Factors on the learning rates of all levels."""
-_TUNED_STEPS = 2048
 
 
 def _transient_phases(args: argparse.Namespace) -> None:
@@ -65,7 +64,7 @@ def _tuned(args: argparse.Namespace, noise: float) -> Sweep:
     methods = {name: (rule, quadratics.lazy(ring)) for name, rule in _RULES.items()}
     methods["tracking, on W"] = ("gt", ring)
     methods["exact diffusion, Laplacian weights"] = ("ed", faster)
-    steps = min(args.steps, _TUNED_STEPS)
+    steps = max(20, args.steps // 4)  # the targets come long before the transient phase ends
     constant = quadratics.CONSTANT * args.ranks
     # All learning rates and seeds train side by side, which takes a fraction of the time.
     errors = {}
