@@ -87,7 +87,7 @@ SMALL = {
     "llm.t3": ("--ranks=2 --gbit=[100]", 3),
     "llm.fsmoe": ("--chunks=[1]", 5),
     "tuning.teleports": ("--steps=2 --at=[1] --rates=[0.01]", 6),
-    "measures.conflicts": ("--steps=4 --ratios=[0.3]", 1),
+    "measures.conflicts": ("--steps=4 --ratios=[0.3] --rates=[0.01]", 1),
     "audit.generator": ("--steps=2 --iterations=1 --messages=1", 5),
     "gradient_coding": ("--jobs=2 --ranks=4", 7),
 }

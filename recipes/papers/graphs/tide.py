@@ -156,7 +156,11 @@ class TIDE(nn.Module):
 
 
 def compare(
-    seed: int, times: tuple[float, ...] = (0,), steps: int = 100, lr: float = 0.01, factors: tuple[float, ...] = (1, 3)
+    seed: int,
+    times: tuple[float, ...] = (0,),
+    steps: int = 100,
+    lr: float = 0.01,
+    factors: tuple[float, ...] = (0.3, 1, 3, 10),
 ) -> list[Row]:
     """Classify the graph of digits from 100 labels.
 

@@ -8,6 +8,7 @@ Unlike in the paper the heads are masked, too.
 
 from __future__ import annotations
 
+from itertools import product
 from statistics import fmean
 
 import torch
@@ -69,18 +70,25 @@ class TwoTasks(Classifier):
             self.log("val/conflicts", fmean(conflicts), prog_bar=True, sync_dist=True)
 
 
-def compare(seed: int, steps: int = 200, ratios: tuple[float, ...] = (1.0, 0.3)) -> list[Row]:
-    """Train on two processes, with each share of every neuron's weights."""
+def compare(
+    seed: int,
+    steps: int = 200,
+    ratios: tuple[float, ...] = (1.0, 0.3),
+    rates: tuple[float, ...] = (0.003, 0.01, 0.03, 0.1),
+) -> list[Row]:
+    """Train on two processes, with each share of every neuron's weights and each learning rate."""
     rows: list[Row] = []
-    for ratio in ratios:
+    for ratio, lr in product(ratios, rates):
         torch.manual_seed(seed)
         plan = dopt.Plan([dopt.Sync(what="gradients")], corrections=[dopt.NeuronMask(ratio)])
         options = {"devices": 2, "max_steps": steps, "val_check_interval": steps, "check_val_every_n_epoch": None}
         trainer = Trainer(**QUIET | options, strategy=dopt.ReplicaStrategy(plan=plan, start_method="fork"))
-        trainer.fit(TwoTasks(), Digits())
+        trainer.fit(TwoTasks(lr), Digits())
         found = {name: 100 * float(trainer.callback_metrics[f"val/{name}"]) for name in ("conflicts", "accuracy")}
         name = f"{100 * ratio:g} %"
-        rows.append({"trained": name, "% of steps with a conflict": found["conflicts"], "% right": found["accuracy"]})
+        rows.append(
+            {"trained": name, "lr": lr, "% of steps with a conflict": found["conflicts"], "% right": found["accuracy"]}
+        )
     return rows
 
 
