@@ -175,7 +175,7 @@ def test_every_page_is_in_the_menu() -> None:
             return [node]
         return [p for child in (node.values() if isinstance(node, dict) else node) for p in pages(child)]
 
-    notebooks = [str(path.relative_to(DOCS)) for path in DOCS.glob("notebooks/*.ipynb")]
+    notebooks = [path.relative_to(DOCS).as_posix() for path in DOCS.glob("notebooks/*.ipynb")]
     assert sorted(pages(SITE["nav"])) == sorted([*notebooks, *(p.relative_to(DOCS).as_posix() for p in PAGES)])
 
 

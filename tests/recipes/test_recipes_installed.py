@@ -78,9 +78,10 @@ def test_recipes_of_the_working_directory_go_first(tmp_path: Path, package: bool
         (tmp_path / "recipes" / "__init__.py").touch()
     code = "from importlib.util import find_spec; from lightning_dopt_command import recipe_imports as r; r.install()\n"
     code += "print(find_spec('recipes.vision').origin, find_spec('recipes.llm').origin, find_spec('recipes.no'))"
+    installed = python("from lightning_dopt_command.recipe_imports import FOLDER; print(FOLDER)", tmp_path).strip()
     assert python(code, tmp_path).split() == [
         str(tmp_path / "recipes/vision.py"),
-        str(ROOT / "recipes/llm/__init__.py"),
+        str(Path(installed, "llm/__init__.py")),
         "None",
     ]
 
