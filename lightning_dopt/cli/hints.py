@@ -30,6 +30,7 @@ _WARNINGS = (
 _OF_RECIPES = (
     r"The '\w+' does not have many workers",
     r"Checkpoint directory .* exists and is not empty",
+    r"You have overridden `transfer_batch_to_device` in `LightningModule` but",
 )
 """Advice against what the recipes do on purpose."""
 
