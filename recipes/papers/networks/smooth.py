@@ -6,6 +6,7 @@ After "Leveraging Continuously Differentiable Activation Functions for Learning 
 
 from __future__ import annotations
 
+from itertools import product
 from typing import Literal
 
 import torch
@@ -52,9 +53,9 @@ def slope_error(activation: Activation, bits: int, samples: int = 100_000) -> fl
     return float((slopes[1] - slopes[0]).abs().mean())
 
 
-def train(activation: Activation, codec: Compressor, steps: int) -> float:
+def train(activation: Activation, codec: Compressor, steps: int, lr: float = 0.01) -> float:
     """Train over the link, and return the loss of other images over the same link."""
-    module, (pixels, labels) = SmoothClassifier(activation), digits()
+    module, (pixels, labels) = SmoothClassifier(activation, lr), digits()
     optimizer = module.configure_optimizers()
     for step, chosen in enumerate(torch.randint(len(labels), (steps, 64))):
         optimizer.zero_grad()
@@ -64,16 +65,16 @@ def train(activation: Activation, codec: Compressor, steps: int) -> float:
     return cross_entropy(linked(module.net, codec, pixels, steps), labels).item()
 
 
-def compare(seed: int, steps: int = 400) -> list[Row]:
-    """Train both activations from the same start over each link."""
+def compare(seed: int, steps: int = 400, rates: tuple[float, ...] = (0.01,)) -> list[Row]:
+    """Train both activations from the same start over each link, with each learning rate."""
     rows: list[Row] = []
-    for bits, codec in CODECS.items():
+    for (bits, codec), lr in product(CODECS.items(), rates):
         ratio = slope_error("relu", bits) / slope_error("gelu", bits) if bits < 32 else None
-        row: dict[str, str | float | None] = {"link": f"{type(codec).__name__}, {bits} bits"}
+        row: dict[str, str | float | None] = {"link": f"{type(codec).__name__}, {bits} bits", "lr": lr}
         row["error of the derivative, ReLU / GELU"] = ratio
         for activation, kind in ACTIVATIONS.items():
             torch.manual_seed(seed)
-            row[f"test loss, {kind.__name__}"] = train(activation, codec, steps)
+            row[f"test loss, {kind.__name__}"] = train(activation, codec, steps, lr)
         rows.append(row)
     return rows
 

@@ -7,6 +7,7 @@ Qi et al., arXiv 2506.21263; digits stand in for language models.
 from __future__ import annotations
 
 from functools import partial
+from itertools import product
 
 import torch
 from torch import Tensor
@@ -19,12 +20,13 @@ from ..digits import CLASSES, PIXELS, digits, mlp
 from ..experiment import Row, command
 
 
-def compare(seed: int, steps: int = 400) -> list[Row]:
+def compare(seed: int, steps: int = 400, rates: tuple[float, ...] = (3e-3,)) -> list[Row]:
     """Train with each rule.
 
     Args:
         seed: Seed of weights and batches.
         steps: Optimizer steps.
+        rates: The learning rates that each rule tries.
     """
     (pixels, labels), net = digits(), mlp(PIXELS, 128, 128, CLASSES)
     batches, start = torch.randint(len(labels), (steps, 2, 32)), dict(net.named_parameters())
@@ -44,15 +46,21 @@ def compare(seed: int, steps: int = 400) -> list[Row]:
         "paper, least=5": dilocox(least=5, rule="paper"),
     }
     rows: list[Row] = []
-    for name, plan in methods.items():
+    for (name, plan), lr in product(methods.items(), rates):
         run = (
-            Simulation(plan, 2, lambda _: start, backward, partial(torch.optim.Adam, lr=3e-3, fused=True))
+            Simulation(plan, 2, lambda _: start, backward, partial(torch.optim.Adam, lr=lr, fused=True))
             .run(steps)
             .finish()
         )
         tested = float(loss({key: run.stacked(key).mean(0) for key in start}, *digits("test")))
         rows.append(
-            {"rule": name, "test loss": tested, "rounds": run.engines[0].sent_rounds, "kB sent": run.bytes[0] / 1e3}
+            {
+                "rule": name,
+                "lr": lr,
+                "test loss": tested,
+                "rounds": run.engines[0].sent_rounds,
+                "kB sent": run.bytes[0] / 1e3,
+            }
         )
     return rows
 
