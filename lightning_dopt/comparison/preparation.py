@@ -63,7 +63,8 @@ def task_hash(task: Task, lr: float | None, folder: Path) -> str:
 def _named_files(owner: object, results: Path) -> Iterator[tuple[str, int, int]]:
     values = [*getattr(owner, "__dict__", {}).values(), *getattr(owner, "hparams", {}).values()]
     for value in values:
-        for name in value if isinstance(value, list | tuple) else [value]:
+        names = value if isinstance(value, list | tuple) else [value]
+        for name in names:
             if not isinstance(name, str | Path) or not os.path.exists(os.path.expanduser(name)):
                 continue
             path = Path(name).expanduser().resolve()

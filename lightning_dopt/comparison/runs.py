@@ -96,9 +96,10 @@ class Runs:
     def _train(self, method: str, job: Job) -> tuple[list[dict[str, float]], FloatingPointError | None]:
         """Return the points of all steps, and the error if the run has diverged."""
         is_real = method in self.real
+        run = on_real_ranks if is_real else on_simulated_ranks
         points = []
         try:
-            for point in on_real_ranks(job) if is_real else on_simulated_ranks(job):
+            for point in run(job):
                 points.append(self._completed(point) | {REAL: float(is_real)})
                 if not isfinite(points[-1].get(self.metric, 0.0)):
                     raise FloatingPointError(f"{self.metric} is not finite")
