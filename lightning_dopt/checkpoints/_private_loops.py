@@ -179,7 +179,7 @@ def forget_restart(trainer: Trainer) -> None:
 
 
 def forget_restart_of_epochs(trainer: Trainer) -> None:
-    """Continue the current epoch without a restart of the loop over epochs, which would step schedulers twice."""
+    """Continue the current epoch without a restart of the loop over epochs, which would repeat or omit steps of schedulers."""
     loop: Any = trainer.fit_loop
     loop._restarting = False  # the property would also tell the loop over batches
 

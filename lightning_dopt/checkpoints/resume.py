@@ -42,7 +42,7 @@ class ExactResume:
 
     Not covered: generators inside data sets, samplers or modules; numbers drawn by hooks between the save and the next
     batch; data sets that draw on an accelerator; a batch interrupted by an exception, which is repeated with other
-    numbers; schedulers that follow a metric across the end of an epoch, because Lightning does not save the metric.
+    numbers; a scheduler that follows a metric, if the rest of the epoch has no validation, because Lightning saves no metrics.
 
     A strategy calls these methods from its hooks of the same name, `wrap` from ``process_dataloader``, `save_state` from
     ``save_checkpoint`` and `load_state` from ``load_checkpoint``.
@@ -127,6 +127,7 @@ class ExactResume:
     def on_validation_start(self, trainer: Trainer) -> None:
         """Keep the state of the random generators, within ``fit``."""
         if trainer.state.fn == TrainerFn.FITTING:
+            self._trainer = trainer
             self._rng_before_validation = rng_state()
 
     def on_validation_end(self) -> None:
@@ -134,6 +135,8 @@ class ExactResume:
         if self._rng_before_validation is not None:
             set_rng_state(self._rng_before_validation)
             self._rng_before_validation = None
+            assert self._trainer is not None
+            _allow_plateau_step(self._trainer)
 
     def teardown(self) -> None:
         """Drop references to the trainer, and the state of an interrupted validation."""
@@ -328,6 +331,13 @@ def _correct_loops(trainer: Trainer, state: dict[str, Any]) -> None:
         batches: Any = trainer.fit_loop.epoch_loop.batch_progress
         for counts in (batches.current, batches.total):
             counts.completed = counts.processed
+
+
+def _allow_plateau_step(trainer: Trainer) -> None:
+    """Let ``ReduceLROnPlateau`` step after a resumed epoch if its metric is there again. Lightning would never do that."""
+    monitors = {config.monitor for config in trainer.lr_scheduler_configs if config.reduce_on_plateau}
+    if trainer.fit_loop.restarting and monitors and monitors <= trainer.callback_metrics.keys():
+        loops.forget_restart_of_epochs(trainer)
 
 
 def _start_at_epoch(trainer: Trainer, epoch: int) -> None:

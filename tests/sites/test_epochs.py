@@ -24,7 +24,13 @@ from tests.support.hosted_scripts import ddp, hosted
 
 pytestmark = pytest.mark.slow
 
-SECOND = {"equal": {}, "slow": {"slower": 3}, "late": {"late": 20}, "restarted": {"crash_at": 12}}
+SECOND = {
+    "equal": {},
+    "slow": {"slower": 3},
+    "late": {"late": 20},
+    "restarted": {"crash_at": 12, "saves_every": 100},
+    "resumed": {"crash_at": 12},
+}
 each_second_machine = pytest.mark.parametrize("second", SECOND.values(), ids=SECOND)
 
 

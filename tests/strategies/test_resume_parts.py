@@ -706,3 +706,22 @@ def test_hooks_of_lightning_that_are_relied_upon() -> None:
         assert hasattr(loop, name)
     assert hasattr(loop, "_restart_stage") == (tuple(map(int, lightning.__version__.split(".")[:2])) >= (2, 5))
     assert {"epoch_loop.batch_progress", "epoch_progress"} <= set(loop.state_dict())
+
+
+class Plateau(Module):
+    """Halves its learning rate after each epoch but the first."""
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.Adam(self.parameters(), 1e-2)
+        options = {"factor": 0.5, "patience": 0, "threshold": 1e6, "threshold_mode": "abs"}
+        scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, **options)
+        return [optimizer], [{"scheduler": scheduler, "monitor": "drawn"}]
+
+
+def test_a_plateau_counts_the_resumed_epoch(tmp_path):
+    options = {"module": Plateau, "validate": True, "max_epochs": 3}
+    save = SaveAll(tmp_path, ("batch",))
+    full, _ = fit(callback=save, **options)
+    resumed, trainer = fit(ckpt=save.saved[PER_EPOCH + 1], **options)
+    assert trainer.optimizers[0].param_groups[0]["lr"] == 1e-2 / 4
+    assert equal(resumed, full)

@@ -26,8 +26,10 @@ import torch._dynamo  # each fork would import it with its first optimizer
 from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 
+from lightning_dopt.processes import save_times
 from lightning_dopt.sites import closing, heartbeats
 from lightning_dopt.sites.pace import Pace
+from lightning_dopt.strategies.sites import restart
 from lightning_dopt_command.store import stores
 from tests.support.ports import free_port
 
@@ -104,10 +106,11 @@ class Machine(Callback):
             )
 
 
-def hosted(script, folder, machines=2, slower=1, late=0, crash_at=None, check=True):
+def hosted(script, folder, machines=2, slower=1, late=0, crash_at=None, check=True, saves_every=10):
     """Return the outcome of each machine, with ``result``, ``batches``, ``validations``, ``said`` and ``status``.
 
     The last machine is ``slower`` by a factor, joins at step ``late``, or crashes at a step and starts again.
+    For that restart it saves after each ``saves_every`` batches.
     The run is in ``folder / "objects"``. A second call with the same folder continues it.
     """
     store = folder / "objects"
@@ -124,6 +127,8 @@ def hosted(script, folder, machines=2, slower=1, late=0, crash_at=None, check=Tr
         is_last = machine.number == machines - 1
         _use_folder_without_threads()
         _fix_speed(machine, 0.05 * (slower if is_last else 1))
+        if crash_at is not None:
+            _save_by_batches(machine, saves_every)
         if not machine.number:
             return
         # Machines get their numbers in the order in which they enter.
@@ -161,6 +166,11 @@ def _use_folder_without_threads():
         return function(*args, **kwargs)
 
     stores.asyncio = SimpleNamespace(**vars(asyncio) | {"to_thread": at_once})
+
+
+def _save_by_batches(machine, batches):
+    """By the real clock, the load would decide whether a restart has a checkpoint, and of which step."""
+    save_times.time = restart.time = SimpleNamespace(monotonic=lambda: len(machine.batches) / batches)
 
 
 def _fix_speed(machine, seconds):
