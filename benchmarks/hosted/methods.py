@@ -94,7 +94,7 @@ class Hosted(Method):
         """Let every fragment have one more round first, as the other methods do. ``dopt stop`` waits for only one."""
         now = time.time()
         with suppress(NotInTimeError):  # the record shows what is missing
-            wait_for(lambda: Record.read(self.network.folder).united(now), "one more round", 60.0)
+            wait_for(lambda: Record.read(self.network.folder).united(now), "one more round", 300.0)
         self.network.start(0, [*DOPT, "stop", "dopt_run"])
 
 

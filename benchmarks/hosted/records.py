@@ -16,7 +16,7 @@ class NotInTimeError(Exception):
     """Something that a run needs has not happened."""
 
 
-def wait_for(condition: Callable[[], object], what: str, seconds: float = 120.0) -> None:
+def wait_for(condition: Callable[[], object], what: str, seconds: float = 300.0) -> None:
     """Wait until a condition holds.
 
     Raises:

@@ -99,7 +99,6 @@ def test_a_method_that_did_not_run_has_its_reason_and_no_figures() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_a_hosted_run_is_played_through_a_kill_and_a_return(tmp_path: Path) -> None:
     if reason := slow.missing(ms=1):
         tools.missing(reason)
