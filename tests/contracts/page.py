@@ -15,26 +15,24 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "works_as_with_ddp.md"
 
 HEAD = """# Compatibility with DDP
 
-Every registered strategy is tested with each entry below, next to `DDPStrategy` in the same processes (`tests/contracts`). The
-strategy does what DDP does, refuses in one line, or warns when the difference arises.
-The number of steps, the hooks called and the names logged are the same,
-and all ranks end with one model, buffers included. An exact mean of gradients, `"pipeline"`, `"sharded"` and `"tensor_parallel"`
+A strategy does what DDP does, refuses in one line, or warns when the difference arises. It takes the same steps, calls the same hooks
+and logs the same names, and all ranks end with one model. An exact mean of gradients, `"pipeline"`, `"sharded"` and `"tensor_parallel"`
 end with DDP's model.
 
-Entries with a * do not work with DDP. `"elastic_diloco"` is tested here with one worker, and `"sites"` with one site.
-Asynchronous strategies
-depend on the speed of the ranks, so they resume a run but do not repeat it bit for bit.
+`tests/contracts` checks this for {count} uses of hooks, callbacks, optimizers, modules, loaders and checkpoints. The tables below list all
+exceptions among them. Most have one of three causes:
 
-## Tested uses
+* A strategy that splits the model cannot give your code all weights.
+* A method with its own update rule restricts optimizers, clipping and gradient masks.
+* Asynchronous ranks have no common step. So they also do not resume bit for bit.
 
-| topic | uses |
-|---|---|
+`"elastic_diloco"` is tested there with one worker, and `"sites"` with one machine.
 """
 
 EXCEPTIONS = """
 ## Refused uses
 
-| strategies | refused |
+| use | refused by |
 |---|---|
 {refused}
 ## Uses with a warning
@@ -46,15 +44,8 @@ EXCEPTIONS = """
 TAIL = """
 ## Hosted runs
 
-`"slow_link"` is also tested on two hosted machines, of which one is late, slow or restarted. Lightning, a plain loop, Fabric and
-transformers each follow DDP's learning rates, read different samples on each machine, and end with one model.
-
-Two machines that start together are tested with the ordinary uses above, and differ from DDP in these ways:
-
-* Each machine validates and predicts all of its samples, and calls `on_save_checkpoint` when it saves for a restart.
-* With gradient accumulation the run can have a few steps more or fewer, since an epoch may end within a step, and a change
-  of the accumulation takes two rounds to reach all machines.
-* `ModelPruning` is refused before the first step.
+A hosted run follows [its own principles](hosted_scripts.md), and is tested with the ordinary uses on two machines.
+It also calls `on_save_checkpoint` when it saves for a restart. With gradient accumulation it can take a few steps more or fewer than DDP.
 
 | callback | under `dopt host`, `dopt join` or at a bucket |
 |---|---|
@@ -77,10 +68,6 @@ Your code may write trained weights between two optimizer steps, as for a rollba
 | `async_gossip`, `a2cid2`, `dadao` | a warning, unless the write is in `on_validation_end` |
 | corrections that remember weights, such as `scaffold`; outer steps or delays between neighbors | a warning |
 | all others | nothing is needed |
-
-An in-place operation is noticed by the tensor's version counter, and `p.data = x` by its new address. `p.data[k] = x` changes neither.
-So each step also compares one row and one column of every tensor, since any overwritten column or row crosses one of them.
-Tensors of up to 1,024 elements are compared as a whole.
 
 The following changes are mistaken for training, so an outer step amplifies them:
 
@@ -140,20 +127,17 @@ def _names(names):
 
 def page() -> str:
     """The text of the page."""
-    text = HEAD
-    for chapter in dict.fromkeys(row.chapter for row in ROWS.values()):
-        entries = [row.text + ("" if row.ddp else " *") for row in ROWS.values() if row.chapter == chapter]
-        text += f"| {chapter} | {'; '.join(entries)} |\n"
     refusing, differing = {}, {}
+    for name, row in ROWS.items():
+        if names := _names(subject.name for subject in SUBJECTS.values() if refusal(name, subject) is not None):
+            refusing.setdefault(names, []).append(row.text)
     for subject in SUBJECTS.values():
-        uses = "; ".join(row.text for name, row in ROWS.items() if refusal(name, subject) is not None)
-        refusing.setdefault(uses, []).append(subject.name)
         for name, row in ROWS.items():
             if (words := warning(name, subject)) is not None:
                 differing.setdefault((row.text, f"... {words} ..."), []).append(subject.name)
-    refused = "".join(f"| {_names(names)} | {uses} |\n" for uses, names in refusing.items() if uses)
+    refused = "".join(f"| {'; '.join(uses)} | {names} |\n" for names, uses in refusing.items())
     different = "".join(f"| {_names(names)} | {use} | {why} |\n" for (use, why), names in differing.items())
-    return text + EXCEPTIONS.format(refused=refused, different=different) + TAIL
+    return HEAD.format(count=len(ROWS)) + EXCEPTIONS.format(refused=refused, different=different) + TAIL
 
 
 if __name__ == "__main__":

@@ -83,6 +83,8 @@ def tables(page: Path) -> dict[str, list[str]]:
 
 
 REFUSALS = tables(DOCS / "reference" / "refusals.md")
+for _heading, _rows in tables(Path(__file__).with_name("more_refusals.md")).items():
+    REFUSALS[_heading] += _rows
 
 
 def make(code: str) -> Plan:

@@ -180,7 +180,7 @@ def check_devices(devices: Sequence[torch.device] | None, precision: Any) -> Non
     refuse_devices(NAME, devices, can_be_single=False)
     if getattr(precision, "scaler", None) is not None or getattr(precision, "precision", "") in ("16-mixed", "16-true"):
         raise RefusalError(
-            "Trainer(precision='16-mixed'): gradients of activations have no loss scale; use 'bf16-mixed'"
+            f"Trainer(precision={precision.precision!r}): gradients of activations have no loss scale; use 'bf16-mixed'"
         )
 
 

@@ -522,7 +522,8 @@ class SiteStrategy(AtSite, ReplicaStrategy):
         store_options: For ``obstore``, such as ``endpoint``, ``proxy_url`` or ``credential_provider``; or an AWS ``profile``.
             Keys also come from the usual environment variables and files.
         sharding: With ``inside="sharded"``: options of :class:`ShardedStrategy`, such as ``wrap``.
-        timeout: How long failing requests are repeated, and ranks of this site wait for each other; a number means seconds.
+        timeout: How long the ranks of this site wait for each other; a number means seconds. Without a launcher, it also
+            limits how long failing requests are repeated.
         process_group_backend: See ``DDPStrategy``.
         start_method: See ``DDPStrategy``.
         accelerator: See ``DDPStrategy``.
