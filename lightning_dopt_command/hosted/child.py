@@ -14,6 +14,8 @@ from lightning_dopt_command.system.tree import Tree
 
 TICK = 0.05
 """Seconds between two looks at something that is waited for."""
+_LONGEST_PAUSE = 0.25
+"""The same for a command that has run for a while. Each look takes the processor from it."""
 
 
 class Child(Tree):
@@ -42,8 +44,10 @@ class Child(Tree):
 
     async def ends(self) -> int:
         """Wait for the first process, and return its exit status."""
+        pause = TICK
         while (status := self.status()) is None:
-            await asyncio.sleep(TICK)
+            await asyncio.sleep(pause)
+            pause = min(1.02 * pause, _LONGEST_PAUSE)
         return status
 
     async def rest_ends(self, seconds: float) -> bool:

@@ -41,8 +41,10 @@ async def follow(presence: stores.Store, folder: Folder, launcher: Launcher) -> 
     while True:
         await asyncio.sleep(_LOOK_SECONDS)
         fits = await _fits_of_host(presence, fits)
+        if fits is None:
+            continue
         own = folder.progress()
-        if fits is None or own.fits < fits or own.stage == "training":
+        if own.fits < fits or own.stage == "training":
             continue
         await presence.close()
         while folder.progress().stage != "starting" and folder.progress().fits == own.fits:

@@ -186,9 +186,7 @@ class Handlers:
                 upload = self.uploads.begin(name, key, length, replace)
             if upload.target != (key, length, replace):
                 raise RequestError(400, "the upload is that of another object")
-            async for block in blocks:
-                await upload.add(start, block)
-                start += len(block)
+            await upload.receive(start, blocks)
         except OSError:
             async for _ in blocks:  # a client that is still sending would see a reset instead of the reason
                 pass

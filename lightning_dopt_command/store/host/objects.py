@@ -176,7 +176,8 @@ class Objects:
         path = self.root / key
         if not replace and (path.is_file() or self._is_packed(key)):
             return False
-        to_disk(file)
+        if ALIVE not in key.split("/"):  # a heartbeat says all by its name
+            to_disk(file)
         with self._folders:
             path.parent.mkdir(parents=True, exist_ok=True)
             held.replace(file, path)

@@ -7,7 +7,9 @@ import errno
 import os
 import shutil
 import time
+from collections.abc import AsyncIterator
 
+from lightning_dopt_command.store.host import wire
 from lightning_dopt_command.store.host.objects import Objects
 from lightning_dopt_command.store.host.ranges import Ranges
 from lightning_dopt_command.system import held
@@ -20,6 +22,8 @@ GAPS = 1024
 """Separate ranges of one upload."""
 KEPT_SECONDS = 900.0
 """Time for which an upload may rest."""
+GATHER_SECONDS = 0.1
+"""Time of an upload that a link which falls silent may cost."""
 
 
 class Upload:
@@ -34,6 +38,23 @@ class Upload:
         self.lock = asyncio.Lock()
         self._objects = objects
         self._file = objects.aside()
+
+    async def receive(self, start: int, blocks: AsyncIterator[bytes]) -> None:
+        """Store a range as it arrives. Blocks that follow each other closely go to the disk's thread together."""
+        gathered = b""
+        due = time.monotonic() + GATHER_SECONDS
+        try:
+            async for block in blocks:
+                gathered += block
+                if len(gathered) >= wire.BLOCK or time.monotonic() >= due:
+                    data, gathered = gathered, b""
+                    await self.add(start, data)
+                    start += len(data)
+                    due = time.monotonic() + GATHER_SECONDS
+        finally:
+            # After a lost connection, the client continues behind these bytes.
+            if gathered:
+                await self.add(start, gathered)
 
     async def add(self, start: int, data: bytes) -> None:
         """Store a range, and write the object if it is complete.
@@ -64,8 +85,7 @@ class Upload:
         held.remove(self._file)
 
     def _write(self, start: int, data: bytes) -> None:
-        self._file.touch()
-        with self._file.open("r+b") as file:
+        with self._file.open("r+b" if self.arrived.count else "wb") as file:
             file.seek(start)
             file.write(data)
 

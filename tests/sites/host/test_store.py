@@ -370,7 +370,10 @@ def test_an_object_flushes_its_own_name_and_those_of_new_folders_only(tmp_path, 
         assert await folders("data/8/a/0") == ["data/8/a", "data/8", "data"]
         await held.delete(["data/8/a/0"])
         assert await folders("data/8/a/0") == ["data/8/a", "data/8", "data"]
-        assert await folders("alive/a.1") == []
+        assert await folders(f"{objects.readings.FOLDER}/a") == []
+        flushed.clear()
+        await held.write("alive/a.1", b"", replace=True)
+        assert flushed == []
 
     asyncio.run(story())
 
