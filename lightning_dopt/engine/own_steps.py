@@ -96,13 +96,12 @@ def take(
         earlier = [field.of(treated) for field in group]
         totals = torch.stack(earlier)
         start = torch.stack([field.of(anchor) for field in group]).sub_(totals)
-        changes = (start - torch.stack([live[name].to(device) for name in names])).contiguous()
+        weights = [live[name] for name in names]
+        changes = (start - torch.stack([each.to(device) for each in weights])).contiguous()
         outer.own_steps(names, changes, sender, step, period, peaks)
-        totals.add_(changes.to(DTYPE))
-        for name, part, total, weights in zip(names, earlier, totals, start.sub_(changes), strict=True):
-            live[name].copy_(weights)
-            if not leaves:
-                part.copy_(total)
+        if not leaves:
+            torch._foreach_copy_(earlier, totals.add_(changes.to(DTYPE)).unbind())
+        torch._foreach_copy_(weights, start.sub_(changes).unbind())
 
     with phase("shape"):
         for group in _groups(outer, sender, fields, at_once):

@@ -70,7 +70,7 @@ def make_each_isotropic(stack: Tensor, share: float = 1.0, project: bool = False
     tall = stack.flatten(2)
     if tall.shape[1] < tall.shape[2]:
         tall = tall.mT
-    product = tall @ _factors(tall.mT @ tall, share, project)
+    product = tall.bmm(_factors(tall.mT.bmm(tall), share, project))
     tall.sign_().abs_().mul_(product)  # keeps the zeros of pruned weights
 
 
@@ -137,10 +137,11 @@ def _factors(gram: Tensor, share: float, project: bool) -> Tensor:
     gram /= torch.linalg.matrix_norm(gram, keepdim=True).clamp_(min=tiny)
     factor = _polynomial(gram)
     overlap = (factor * gram).sum((1, 2), keepdim=True)
-    square = (factor @ gram).mul_(factor).sum((1, 2), keepdim=True)
+    square = factor.bmm(gram).mul_(factor).sum((1, 2), keepdim=True)
     energy = gram.diagonal(dim1=1, dim2=2).sum(1).view_as(square).clamp_(min=1.0)  # unless it is zero
-    factor.mul_(_multiple(energy, overlap, square, project)).mul_(share)
-    factor.diagonal(dim1=1, dim2=2).add_(1.0 - share)
+    factor.mul_(_multiple(energy, overlap, square, project))
+    if share != 1.0:
+        factor.mul_(share).diagonal(dim1=1, dim2=2).add_(1.0 - share)
     return factor
 
 
@@ -151,7 +152,7 @@ def _polynomial(gram: Tensor, half: bool = False) -> Tensor:
     """
     a, b, c = COEFFICIENTS
     # All these matrices are polynomials in the Gram matrix, so their products are symmetric.
-    product = _symmetric_product if half else torch.matmul
+    product = _symmetric_product if half else torch.bmm
     current = gram
     factor = None
     for k in range(ITERATIONS):

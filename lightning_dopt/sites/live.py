@@ -233,8 +233,14 @@ def _at_once(anchor: Anchor) -> int:
 
 def _rebase(anchor: Anchor, sent: Tensor, live: Mapping[str, Tensor]) -> None:
     """Apply :class:`Rebase` to the live tensors in place. Only the difference goes to their device."""
+    fields = anchor.fragment.fields
     with phase("merge"):
-        for field in anchor.fragment.fields:
+        # A device that holds the state has room for one more vector, and takes all tensors in few launches.
+        if not sent.is_cpu and all(tensor.device == sent.device for tensor in (anchor.values, *live.values())):
+            difference = anchor.values - sent
+            torch._foreach_add_([live[field.name] for field in fields], [field.of(difference) for field in fields])
+            return
+        for field in fields:
             weights = live[field.name]
             weights.add_(staging.to(field.of(anchor.values), weights.device, minus=field.of(sent)))
 

@@ -27,8 +27,8 @@ def state_bytes(layout: Layout) -> int:
         _, memory = as_compressor(fragment.sync.codec)
         vectors = 1 + (fragment.sync.outer is not None) + (memory is not None)
         total += fragment.numel * (vectors * fragment.dtype.itemsize + own_steps.DTYPE.itemsize)
-    # A fragment in flight has a copy of the sent weights, and the mean of the changes.
-    return total + 2 * max(fragment.numel * fragment.dtype.itemsize for fragment in fragments)
+    # A fragment in flight has a copy of the sent weights, the mean of the changes, and the difference that is merged.
+    return total + 3 * max(fragment.numel * fragment.dtype.itemsize for fragment in fragments)
 
 
 def gives_bits_of_host(layout: Layout, device: torch.device) -> bool:

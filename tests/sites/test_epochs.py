@@ -1,5 +1,6 @@
 """Epochs, validations, schedules and the end of a hosted run, through a Trainer and beside DDP."""
 
+import csv
 import warnings
 from collections import Counter
 from functools import partial
@@ -9,6 +10,7 @@ import pytest
 import torch
 from lightning.pytorch import LightningModule, seed_everything
 from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint, Timer
+from lightning.pytorch.loggers import CSVLogger
 from torch.optim import lr_scheduler
 from torch.utils.data import (
     DataLoader,
@@ -467,3 +469,14 @@ def test_statistics_that_a_hook_moves_after_the_last_round_are_equal_too(tmp_pat
     runs = hosted(partial(fit, model=Sampling, max_epochs=2), tmp_path)
     exported = read_model(str(tmp_path / "objects"))["state_dict"]
     assert runs[0].result.weights == runs[1].result.weights == {name: each.tolist() for name, each in exported.items()}
+
+
+def test_loggers_get_the_counts_of_rounds_in_every_epoch_and_after_validations(tmp_path):
+    def script(machine):
+        logger = CSVLogger("logs")
+        fit(machine, max_epochs=3, val_check_interval=0.5, logger=logger, log_every_n_steps=2)
+        with open(f"{logger.log_dir}/metrics.csv") as file:
+            return {int(row["step"]): row["comm/sites"] for row in csv.DictReader(file) if row["comm/received_bytes"]}
+
+    for run in hosted(script, tmp_path):
+        assert [run.result[step] for step in range(3, 24, 2)] == ["2.0"] * 11

@@ -151,7 +151,7 @@ class Leader:
             result = function(tensors)
             if changes:
                 self._order("write", list(names))
-                self.tensors.write(names, tensors)
+                self.tensors.write_back(tensors)
             return result
 
         return await self._in_caller("read", list(names), call)

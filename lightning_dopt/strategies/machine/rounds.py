@@ -357,16 +357,17 @@ class SiteRounds:
 
     def _sync(self, on_leader: Callable[[], Coroutine[Any, Any, _SyncState]]) -> None:
         """Hand the work since the last sync to the protocol, wait for it, and follow its result. Collective."""
-        if self.leader.leads:
-            self.clock.wait()
-            self._report_times()
         with self.tensors.at_rest():
             self.tensors.check(may_freeze=self.rules.shares_whole_model)
+            # Writes of the user's code are looked for before the sync, which writes weights itself.
+            self.writes.compare()
+            # The device idles after this wait, so the checks come before it.
+            if self.leader.leads:
+                self.clock.wait()
+                self._report_times()
             self.assigned.look()
             for feature in self.features:
                 feature.before_sync()
-            # Writes of the user's code are looked for before the sync, which writes weights itself.
-            self.writes.compare()
             self._report_work()
             began = time.perf_counter()
             with phase("wait"):

@@ -206,12 +206,21 @@ class SiteTensors:
         present = self._holding(names)
         found = {}
         for name in names:
-            tensor = whole(present[name])
             if self.leads and in_place and not is_sharded(present[name]):
-                found[name] = local(tensor)
-            elif self.leads:
+                found[name] = local(present[name])
+                continue
+            tensor = whole(present[name])
+            if self.leads:
                 found[name] = local(tensor).cpu()
         return found
+
+    def write_back(self, changed: Mapping[str, Tensor]) -> None:
+        """Do :meth:`write` on rank 0 for tensors that it has read in place. The only rank has nothing left to copy."""
+        present = self._holding(changed)
+        if dist.get_world_size() > 1 or any(is_sharded(present[name]) for name in changed):
+            self.write(list(changed), changed)
+        else:
+            self.after_write(changed)
 
     @torch.no_grad()
     def write(self, names: Collection[str], values: Mapping[str, Tensor]) -> None:

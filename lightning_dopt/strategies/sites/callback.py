@@ -32,6 +32,7 @@ class RoundsCallback(Callback):
         self.loop = loop
         self._metrics: SharedMetrics | None = None
         self._has_started = False
+        self._logged: dict[str, float] = {}
 
     def _shared_metrics(self, trainer: Trainer) -> SharedMetrics | None:
         """Start to share metrics at the first call. The run is joined only after all ``on_train_start``. Collective."""
@@ -78,12 +79,19 @@ class RoundsCallback(Callback):
             self.rounds.add_loss(loss, trainer.accumulate_grad_batches)  # Lightning has divided the loss
         self.loop.after_batch()
         if self.rounds.after_step(ends=self.loop.in_last_batch):
-            numbers = {name: exact(value) for name, value in self.rounds.numbers.items()}
-            pl_module.log_dict(numbers, on_epoch=False, batch_size=1)
+            self._log_changes(pl_module)
+
+    def _log_changes(self, module: LightningModule) -> None:
+        """Log only the counts that have changed, since a GPU idles meanwhile. Lightning keeps the others until the epoch ends."""
+        for name, number in self.rounds.numbers.items():
+            if self._logged.get(name) != number:
+                module.log(name, exact(number), on_epoch=False, batch_size=1)
+        self._logged = self.rounds.numbers
 
     @override
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Take what the following hooks put into buffers for assigned values."""
+        self._logged = {}
         if self.rounds.active:
             self.rounds.assigned.leave_steps()
 
