@@ -57,12 +57,12 @@ def _pair(device: str, steps: int) -> tuple[Any, Any]:
 def _beside_a_slower_machine(device: str, steps: int) -> Iterator[Row]:
     alone = _result(_start([], "paced", device, seconds=STEP_SECONDS, steps=max(steps // 8, 8), strategy="auto"))
     fast, slow = _pair(device, steps)
-    on_cpu = fast if device == "cpu" else _pair("cpu", steps)[0]
+    on_cpu = fast if device == "cpu" else _pair("cpu", max(steps // 8, 16))[0]
     yield {
         "figure": "speed beside a machine that is four times slower, of its own",
         "value": fast["speed"] / alone["speed"],
     }
-    yield {"figure": "the same for a CPU that sleeps", "value": on_cpu["speed"] * STEP_SECONDS}
+    yield {"figure": "the same in the second half of the run", "value": fast["later_speed"] / alone["later_speed"]}
     yield {"figure": "longest round on loopback with 62 tensors, in steps", "value": fast["round"]}
     yield {"figure": "the same for a CPU", "value": on_cpu["round"]}
     is_equal = fast["hash"] == slow["hash"]
@@ -85,7 +85,7 @@ def _peaks(device: str, width: int) -> Iterator[Row]:
 
 PARTS: dict[str, Callable[[str, bool], Iterator[Row]]] = {
     "arithmetic": lambda device, small: _arithmetic(device, 48 if small else 576),
-    "speed": lambda device, small: _beside_a_slower_machine(device, 16 if small else 300),
+    "speed": lambda device, small: _beside_a_slower_machine(device, 16 if small else 600),
     "memory": lambda device, small: _peaks(device, 2048 if device == "cuda" and not small else 256),
 }
 

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_dopt as dopt
 from lightning_dopt._utils.tensors import synchronize
+from lightning_dopt.engine import own_steps
 from lightning_dopt.sites.sender import OfferSender
 from lightning_dopt.strategies.machine.rounds import SiteRounds
 
@@ -53,6 +54,9 @@ class Layers(L.LightningModule):
         self.began: list[float] = []
 
     def training_step(self, _: Any) -> Tensor:
+        # Launches run ahead of the device, so it is waited for at the steps that are timed.
+        if self.global_step in (0, self.trainer.max_steps // 2, self.trainer.max_steps - 1):
+            synchronize(self.device)
         self.began.append(time.monotonic())
         self._work()
         loss: Tensor = (self.net(torch.randn(4, self._width, device=self.device)) - 1).square().mean()
@@ -106,8 +110,16 @@ def paced(device: str, seconds: float, steps: int, strategy: str) -> dict[str, A
     with mock.patch.object(SiteRounds, "_follow", note_round):
         _trainer(device, strategy, steps).fit(module, same_data)
     weights = b"".join(weight.detach().cpu().numpy().tobytes() for weight in module.parameters())
-    speed = (len(module.began) - 1) / (module.began[-1] - module.began[0])
-    return {"speed": speed, "round": max(rounds), "hash": hashlib.sha256(weights).hexdigest()}
+    return {
+        "speed": _speed(module.began),
+        "later_speed": _speed(module.began[len(module.began) // 2 :]),
+        "round": max(rounds),
+        "hash": hashlib.sha256(weights).hexdigest(),
+    }
+
+
+def _speed(began: list[float]) -> float:
+    return (len(began) - 1) / (began[-1] - began[0])
 
 
 # ---------------------------------------------------------------------- the arithmetic of rounds
@@ -166,22 +178,25 @@ def _count_copies(counted: list[int]) -> None:
         setattr(Tensor, name, counting(name))
 
 
-def _skip_products_of_mock() -> None:
-    """They would take minutes on a CPU, and their time is not counted."""
+def _only_launch_own_steps() -> None:
+    """Let the mock leave out their kernels. These would take minutes, and empty the host's caches, which a GPU's do not."""
+    take = own_steps.take
 
-    def zeros(left: Tensor, right: Tensor) -> Tensor:
-        return left.new_zeros(*left.shape[:-1], right.shape[-1])
+    def launch(*arguments: Any, **options: Any) -> None:
+        torch.ops.far.only_launch(True)
+        try:
+            take(*arguments, **options)
+        finally:
+            torch.ops.far.only_launch(False)
 
-    torch.library.impl("aten::mm", "PrivateUse1", zeros)
-    torch.library.impl("aten::bmm", "PrivateUse1", zeros)
-    torch.library.impl("aten::baddbmm", "PrivateUse1", lambda _, left, right, **__: zeros(left, right))
+    mock.patch.object(own_steps, "take", launch).start()
 
 
 def arithmetic(device: str, width: int, offload: bool) -> dict[str, float]:
     """Return the bytes for each weight between host and device in one round, and the seconds that training waits in it."""
     clock: Callable[[], float] = time.perf_counter
     if device == MOCK:
-        _skip_products_of_mock()
+        _only_launch_own_steps()
         clock = lambda: time.process_time() - torch.ops.far.kernel_seconds()  # noqa: E731
     copied = [0]
     _count_copies(copied)

@@ -34,6 +34,7 @@ int64_t thread_time() {
   return time.tv_sec * 1000000000 + time.tv_nsec;
 }
 bool times_kernels = false;
+thread_local bool only_launches = false;  // kernels leave their results undefined
 // A kernel runs while an object of this type lives.
 struct Inside {
   Inside() { if (!inside++ && times_kernels) began = thread_time(); }
@@ -175,6 +176,7 @@ Tensor copy(const Tensor& from, const Tensor& to, bool non_blocking) {
     (to.is_cpu() ? bytes_down : bytes_up) += to.numel() * (to.is_cpu() ? from : to).itemsize();
     if (!non_blocking) drain(to.is_cpu() ? reads : uploads);
   }
+  if (only_launches && !inside && !to.is_cpu()) return to;
   Inside within;
   host(to).copy_(host(from));
   return to;
@@ -203,6 +205,21 @@ bool waits_for_result(const std::string& name, const c10::IValue* arguments) {
   return name == "aten::nonzero" || name == "aten::equal" || name == "aten::masked_select";
 }
 
+// End a call without its kernel, if its only result is an argument that has its size already.
+bool skip_kernel(const c10::FunctionSchema& schema, torch::jit::Stack* stack) {
+  size_t count = schema.arguments().size();
+  for (size_t k = 0; k < count && schema.returns().size() == 1; k++) {
+    const auto* alias = schema.arguments()[k].alias_info();
+    c10::IValue value = torch::jit::peek(*stack, k, count);
+    if (alias && alias->isWrite() && value.isTensor() && value.toTensor().numel()) {
+      torch::jit::drop(*stack, count);
+      stack->push_back(value);
+      return true;
+    }
+  }
+  return false;
+}
+
 void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   const auto& name = op.schema().name();
   const auto& arguments = op.schema().arguments();
@@ -225,6 +242,7 @@ void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     }
   }
   if (!inside && waits_for_result(name, first)) drain(reads);
+  if (only_launches && !inside && skip_kernel(op.schema(), stack)) return;
   optional<Drawing> drawing;
   if (!inside && op.hasTag(at::Tag::nondeterministic_seeded)) drawing.emplace();
   Inside within;
@@ -267,6 +285,7 @@ TORCH_LIBRARY(far, m) {
   m.def("own_waits", []() { return own_waits; });
   m.def("copied", []() { return std::vector<int64_t>{bytes_down.load(), bytes_up.load()}; });
   m.def("kernel_seconds", []() { times_kernels = true; return kernel_nanoseconds.load() / 1e9; });
+  m.def("only_launch", [](bool only) { only_launches = only; });
   m.def("memory", []() { return std::vector<int64_t>{queue::allocated, queue::peak}; });
   m.def("reset_peak", []() { queue::peak = queue::allocated; });
   m.def("races", []() { std::lock_guard held(queue::lock); queue::watches = true; return queue::races; });
