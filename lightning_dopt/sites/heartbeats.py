@@ -16,11 +16,9 @@ SILENCE = 2.0
 """Intervals without a new heartbeat after which a site counts as dead."""
 BEHIND_SILENCE = 10.0
 """Fewest seconds of silence after which a site no longer counts as behind. Its link is full while it catches up."""
-KEPT_AT_HOST = 4
-"""Heartbeats that a site deletes with one request. Listings at a host cost nothing, so they may be longer."""
 _BEHIND, _ASKS = ".behind", ".asks"
 _NAME = re.compile(
-    rf"(?P<site>{SITE.pattern})\.(?P<count>\d{{1,12}})\.(?P<step>\d{{1,12}})\.(?P<ms>\d{{1,12}})"
+    rf"(?P<site>{SITE.pattern})\.\d{{1,12}}\.(?P<step>\d{{1,12}})\.(?P<ms>\d{{1,12}})"
     rf"(?P<behind>{re.escape(_BEHIND)})?(?P<asks>{re.escape(_ASKS)})?"
 )
 """Site, count, its step, the milliseconds until its next heartbeat, and marks. So one listing reads those of all sites."""
@@ -67,8 +65,6 @@ class Heartbeats:
         self._delays: deque[float] = deque([0.0], maxlen=64)
         """Seconds by which this site's heartbeats were late, on a full link or a busy host."""
         self._listings = 0
-        self._has_withdrawn = False
-        """Whether the heartbeats of this site's earlier starts are gone, which may have higher counts."""
 
     async def beat(self, step: Callable[[], int], interval: Callable[[], float], wanted: Callable[[], bool]) -> None:
         """Replace this site's heartbeat in intervals, while it is ``wanted``. Never returns."""
@@ -88,9 +84,7 @@ class Heartbeats:
                 if not self.is_behind:  # an outage or a snapshot says nothing about later heartbeats
                     self._delays.append(now() - due)
                 await self.look()
-                if not self.client.store.pushes or len(self._own) > KEPT_AT_HOST or not self._has_withdrawn:
-                    await self.withdraw(keep=name)  # after the write, so that a listing always finds one
-                    self._has_withdrawn = True
+                await self.withdraw(keep=name)  # after the write, so that a listing always finds one
             else:
                 if self.folder == ALIVE:  # no listing follows, and old ones would show all others as dead
                     self._last.clear()
@@ -109,9 +103,10 @@ class Heartbeats:
         names = await self.client.names(self.folder)
         new = []
         listed = set()
-        matches = filter(None, map(_NAME.fullmatch, names))
-        for match in sorted(matches, key=lambda match: int(match["count"])):
-            name = match.string
+        for name in names:
+            match = _NAME.fullmatch(name)
+            if match is None:
+                continue
             number = number_of(match["site"])
             if number == number_of(self.site):
                 self._own.add(name)

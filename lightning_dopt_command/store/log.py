@@ -28,7 +28,7 @@
     checks/<number>/<start>-<count>   what a machine has observed of its data and its model, which the others compare
     batches/<label>/<site>        a hash of the first batches of a plain loop, which machines compare
     capacity/<site>               what a machine has measured of the host's line
-    alive/<site>.<...>            a heartbeat, which the site's later ones replace
+    alive/<site>.<...>            a heartbeat, which the site's next one replaces
     ended/<site>                  it has finished, so ``min_sites`` does not wait for it
     readings/<site>/<count>       speed, losses and bytes of a site, only for ``dopt status`` and ``dopt watch``
     stop/<random>                 written by ``dopt stop``
