@@ -1,4 +1,4 @@
-"""Does a second machine pay off with long rounds, and with different data? It takes about ten minutes on one core.
+"""Does a second machine pay off with long rounds, and with different data? It takes about a quarter of an hour on one core.
 
 The jobs and ``DOPT_BENCHMARK_DATA`` are those of ``benchmarks.second_machine``. The clock and the link are simulated.
 """
@@ -16,11 +16,12 @@ from unittest import mock
 
 import numpy
 import torch
+from torch import nn
 
 import lightning_dopt as dopt
 from benchmarks import tables
 from benchmarks.hosted.loss import runs
-from benchmarks.second_machine.jobs import JOBS, Job
+from benchmarks.second_machine.jobs import JOBS, Job, small_digits
 from benchmarks.second_machine.runs import simulated
 from benchmarks.support import whole_runs
 from lightning_dopt.outer import BoundedNesterov
@@ -31,6 +32,7 @@ COMMAND = "python -m benchmarks.hosted.payoff"
 HARDWARE = "CPU, on a simulated clock"
 GPT = replace(JOBS["small_gpt"], steps=1200, rate=1.5e-3)
 OWN_STEPS = {"own_from": 8}
+DIGIT_RATES = (3e-3, 1e-2, 3e-2)
 LENGTHS = (1.7, 1.0, 0.6)
 """The lengths of the runs of one machine, each with a whole schedule, between which its time for a loss is interpolated."""
 
@@ -100,8 +102,27 @@ def data() -> tables.Table:
     return tables.Table(columns, rows, f"{COMMAND} data", HARDWARE, "one run each")
 
 
+def _perceptron() -> nn.Module:
+    return nn.Sequential(nn.Linear(196, 96), nn.ReLU(), nn.Linear(96, 96), nn.ReLU(), nn.Linear(96, 10))
+
+
+def digits() -> tables.Table:
+    """Divide the digits among the machines. DDP and one machine each take their best rate, and hosted runs take DDP's."""
+    rows = []
+    for machines, steps in ((2, 1600), (5, 1600), (5, 96)):
+        job = Job("an MLP", _perceptron, small_digits, 16, steps, DIGIT_RATES[0], sorted_by_target=True)
+        alone = min(simulated(job, "ddp", 1, rate, 0, RUNGS[0]) for rate in DIGIT_RATES)
+        ddp, rate = min((simulated(job, "ddp", machines, rate, 0, RUNGS[0]), rate) for rate in DIGIT_RATES)
+        losses = [alone, ddp]
+        for rule in ({}, {"control_variates": True}):
+            losses.append(hosted(replace(job, rate=rate), [1] * (machines - 1), RUNGS[0], **rule)["loss"])
+        rows.append([machines, steps, *(f"{loss:.3f}" for loss in losses)])
+    columns = ["machines", "steps", "one machine with all digits", "DDP", "the default", "`control_variates=True`"]
+    return tables.Table(columns, rows, f"{COMMAND} digits", HARDWARE, "one run each")
+
+
 def main() -> None:
-    parts = {part.__name__: part for part in (rounds, pretrained, data)}
+    parts = {part.__name__: part for part in (rounds, pretrained, data, digits)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="PART", default=list(parts), help=", ".join(parts))
     torch.set_num_threads(1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import functools
+import gzip
 import math
 import os
 from collections.abc import Callable
@@ -177,6 +178,21 @@ def _cifar() -> tuple[Batch, Batch]:
         return (pictures / 255 - 0.45) / 0.225, torch.from_numpy(arrays[f"{name}_labels"]).long()
 
     return part("train"), part("test")
+
+
+@functools.cache
+def small_digits() -> tuple[Batch, Batch]:
+    """Return MNIST at 14 by 14 pixels, as vectors."""
+
+    def read(name: str, header: int) -> Tensor:
+        content = gzip.decompress(_file(f"mnist/{name}-ubyte.gz").read_bytes())
+        return torch.frombuffer(bytearray(content), dtype=torch.uint8, offset=header)
+
+    def part(name: str) -> Batch:
+        pictures = read(f"{name}-images-idx3", 16).view(-1, 1, 28, 28) / 255
+        return functional.avg_pool2d(pictures, 2).flatten(1), read(f"{name}-labels-idx1", 8).long()
+
+    return part("train"), part("t10k")
 
 
 @functools.cache

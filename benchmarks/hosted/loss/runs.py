@@ -53,7 +53,9 @@ def train(job: Job, others: Sequence[Machine], rate: float, seed: int) -> dict[s
         and ``round``, the steps of the most frequent round.
     """
     bucket = HostBucket()
-    machines = [Training(job, machine, number, rate, seed) for number, machine in enumerate([Machine(), *others])]
+    everyone = [Machine(), *others]
+    shares = max(len(everyone), 2)
+    machines = [Training(job, machine, number, rate, seed, shares) for number, machine in enumerate(everyone)]
 
     async def story() -> None:
         entries = [await machine.enter(_link(bucket, machine.number), f"m{machine.number}") for machine in machines]
