@@ -57,7 +57,7 @@ def _pair(device: str, steps: int) -> tuple[Any, Any]:
 def _beside_a_slower_machine(device: str, steps: int) -> Iterator[Row]:
     alone = _result(_start([], "paced", device, seconds=STEP_SECONDS, steps=max(steps // 8, 8), strategy="auto"))
     fast, slow = _pair(device, steps)
-    on_cpu = fast if device == "cpu" else _pair("cpu", max(steps // 8, 16))[0]
+    on_cpu = fast if device == "cpu" else _pair("cpu", steps)[0]
     yield {
         "figure": "speed beside a machine that is four times slower, of its own",
         "value": fast["speed"] / alone["speed"],
