@@ -16,7 +16,7 @@ import json
 import os
 import sys
 import textwrap
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict, dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -124,18 +124,18 @@ async def enclose(target: float, steps: int, train: Callable[[int], Awaitable[Tr
     return trainings
 
 
-async def compare(steps: int, extra: list[str]) -> Comparison:
+async def compare(steps: int, extra: list[str], *, job: Sequence[str] = SMALL, folder: Path = OUT) -> Comparison:
     """Run all trainings. The two kinds on one machine run side by side, each on its own core."""
 
     async def train(name: str, steps: int, method: Callable[[Job], Awaitable[Training]], core: int = 0) -> Training:
         length = [f"--trainer.max_steps={steps}", f"--trainer.val_check_interval={steps}"]
         logs = [f"--trainer.logger.init_args.name={name}", "--trainer.callbacks+=lightning_dopt.callbacks.CommReport"]
-        options = [*SMALL, *logs, *extra, *length, "--trainer.check_val_every_n_epoch=null"]
-        training = await method(Job(OUT / f"{name}_{steps}", options, core))
+        options = [*job, *logs, *extra, *length, "--trainer.check_val_every_n_epoch=null"]
+        training = await method(Job(folder / f"{name}_{steps}", options, core))
         print(f"  {LABELS[name]}: loss {training.loss:.3f} after {steps} steps in {training.seconds:.0f} s", flush=True)
         return training
 
-    hosted = await train("hosted", steps, lambda job: job.hosted(Link(MBIT, ROUND_TRIP_MS)))
+    hosted = await train("hosted", steps, lambda pair: pair.hosted(Link(MBIT, ROUND_TRIP_MS)))
     ddp = await train("ddp", steps, Job.ddp)
     plain, outer = await asyncio.gather(
         enclose(hosted.loss, 2 * steps, lambda length: train("plain", length, Job.plain)),
@@ -172,7 +172,7 @@ def main(extra: list[str]) -> None:
         parser.error(f"--steps {given.steps}: must be at least 1")
     if not system.IS_LINUX:
         parser.error(f"this demonstration gives each machine one core, which needs Linux, not {system.NAME}")
-    print(f"Training a small GPT several times, for about five minutes. The machines' output is in {OUT}.", flush=True)
+    print(f"Training a small GPT several times, for five to ten minutes. The machines' output is in {OUT}.", flush=True)
     if len(os.sched_getaffinity(0)) < 2:
         print("This computer has one core, which the machines share, so the times cannot be compared.")
     found = asyncio.run(compare(given.steps, [_absolute(word) for word in extra]))

@@ -10,7 +10,6 @@ from typing import Any
 from typing_extensions import override
 
 from lightning_dopt.lightning import Callback, LightningModule, Trainer
-from lightning_dopt.strategies.machine.batches import length_of
 
 
 class Stopwatch(Callback):
@@ -24,13 +23,11 @@ class Stopwatch(Callback):
         self.path = Path(path)
         self._began: float | None = None
         self._ended = 0.0
-        self._samples = 0
 
     @override
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         if self._began is None:
             self._began = time.monotonic()
-        self._samples += length_of(batch)
 
     @override
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -38,12 +35,10 @@ class Stopwatch(Callback):
 
     @override
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        loader: Any = trainer.train_dataloader
         measured = {
             "began": self._began,
             "ended": self._ended,
             "steps": trainer.global_step,
-            "passes": self._samples / len(loader.dataset),
             "loss": float(trainer.callback_metrics["val/loss"]),
             "gradient_bytes": sum(weight.nbytes for weight in pl_module.parameters() if weight.requires_grad),
         }

@@ -46,5 +46,5 @@ BENCHMARKS = {
     "classes": Benchmark("benchmarks.recipes.different_classes", queue=1),
     "planner": Benchmark("benchmarks.strategies.planned.choice --recipes llm", "planned", "slow_link", queue=1),
     "headline": Benchmark("benchmarks.headline --repeats 1", queue=None),
-    "readme_job": Benchmark("benchmarks.hosted.finetune hosted one", queue=None),
+    "readme_job": Benchmark("benchmarks.hosted.finetune", queue=None),
 }

@@ -34,8 +34,6 @@ class Training:
     seconds: float
     """From the first batch on any machine until all have validated the last model."""
     loss: float
-    passes: float = 0.0
-    """The passes over the training data, of all machines together."""
     sent: int = 0
     """The bytes of the machine that has sent most."""
 
@@ -137,8 +135,7 @@ class Job:
         machines = [self._measured(machine) for machine in range(len(self._processes))]
         began = min(machine["began"] for machine in machines)
         ended = max(machine["ended"] for machine in machines)
-        passes = sum(machine["passes"] for machine in machines)
-        return Training(int(machines[0]["steps"]), ended - began, machines[0]["loss"], passes, sent)
+        return Training(int(machines[0]["steps"]), ended - began, machines[0]["loss"], sent)
 
 
 def _free_port() -> int:
