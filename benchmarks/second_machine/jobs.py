@@ -189,8 +189,8 @@ def small_digits() -> tuple[Batch, Batch]:
         return torch.frombuffer(bytearray(content), dtype=torch.uint8, offset=header)
 
     def part(name: str) -> Batch:
-        pictures = read(f"{name}-images-idx3", 16).view(-1, 1, 28, 28) / 255
-        return functional.avg_pool2d(pictures, 2).flatten(1), read(f"{name}-labels-idx1", 8).long()
+        images = read(f"{name}-images-idx3", 16).view(-1, 1, 28, 28) / 255
+        return functional.avg_pool2d(images, 2).flatten(1), read(f"{name}-labels-idx1", 8).long()
 
     return part("train"), part("t10k")
 
