@@ -182,8 +182,11 @@ class _Estimate:
         lines = replace(self._lines, store_up=self._host_rate)
         most = traffic.capacity(lines, member.layout.numel, self._step_seconds, member.small_bytes)
         at_bucket = self.of(self._machines, replace(self._lines, store_up=math.inf, store_trains=False))
-        helps_bucket = self._is_full and MARGIN * at_bucket.speedup > self.of(self._machines).speedup
-        return Verdict(member.options.name, self._mbit(self._host_rate), most, self._is_full, helps_bucket, leaves)
+        at_host = self.of(self._machines)
+        # A busy processor also slows a short download, so its rate is only a lower bound.
+        is_full = self._is_full and at_host.quarter.seconds >= MEASURABLE
+        helps_bucket = is_full and MARGIN * at_bucket.speedup > at_host.speedup
+        return Verdict(member.options.name, self._mbit(self._host_rate), most, is_full, helps_bucket, leaves)
 
     def harm(self, with_own: Sequence[Offer], others: Sequence[Offer]) -> str:
         """Say why this machine makes the run slower, and what would help."""

@@ -153,6 +153,14 @@ def test_a_host_at_home_turns_the_surplus_machines_away_and_names_a_bucket():
     assert any("a bucket" in line for line in lines)
 
 
+@pytest.mark.parametrize(("weights", "amount"), [(2.44e6, "at least"), (135e6, "about")])
+def test_only_a_long_download_shows_that_the_line_of_the_host_is_full(weights, amount, monkeypatch):
+    monkeypatch.setattr(Crowd, "WEIGHTS", weights)
+    crowd = Crowd([(20, 20)], (5, 20)).play(records=12)
+    (line,) = told_to_host(crowd)
+    assert f"sends {amount} " in line
+
+
 def test_a_machine_with_a_far_slower_line_is_turned_away_alone():
     crowd = Crowd([HOME, HOME, (1, 10)]).play(seconds=4 * MINUTE)
     ((name, (_, error)),) = crowd.ended.items()
