@@ -140,6 +140,9 @@ def methods(every: int) -> dict[str, Method]:
     def scaled(parameters: Iterable[Tensor], lr: float) -> Optimizer:
         return FrozenScaling(parameters, lr, every)
 
+    def relative(parameters: Iterable[Tensor], lr: float) -> Optimizer:
+        return FrozenScaling(parameters, lr, every, floor=None)
+
     adams = (1e-2, 3e-2, 1e-1)
     return {
         "data parallel Adam": Method(gradients, adam, adams),
@@ -148,6 +151,7 @@ def methods(every: int) -> dict[str, Method]:
         "MT-DAO": Method(plans.mt_dao(every), slow, adams),
         "Local SGD": Method(plans.local_sgd(every), lambda ps, lr: torch.optim.SGD(ps, lr=lr), (0.5, 1.0, 2.0)),
         "SAVIC": Method(plans.savic(every), scaled, (1e-2, 3e-2, 1e-1)),
+        "SAVIC, relative floor": Method(plans.savic(every), relative, (1e-3, 3e-3, 1e-2)),
     }
 
 
