@@ -179,6 +179,7 @@ def private_users() -> set[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_no_further_file_uses_private_names_of_other_libraries() -> None:
     assert private_users() == set(PRIVATE_USERS.read_text().split())
 

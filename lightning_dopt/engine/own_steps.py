@@ -13,7 +13,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.engine import staging
-from lightning_dopt.flat.slots import Field
+from lightning_dopt.flat.slots import Field, copy_each
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.bounded import Peaks
 from lightning_dopt.outer.shaping import Sender
@@ -100,8 +100,8 @@ def take(
         changes = (start - torch.stack([each.to(device) for each in weights])).contiguous()
         outer.own_steps(names, changes, sender, step, period, peaks)
         if not leaves:
-            torch._foreach_copy_(earlier, totals.add_(changes.to(DTYPE)).unbind())
-        torch._foreach_copy_(weights, start.sub_(changes).unbind())
+            copy_each(earlier, totals.add_(changes.to(DTYPE)).unbind())
+        copy_each(weights, start.sub_(changes).unbind())
 
     with phase("shape"):
         for group in _groups(outer, sender, fields, at_once):

@@ -329,7 +329,7 @@ class FlatGradients:
                     copies.append(view)
                     sources.append(real(p.grad))
             if copies:
-                torch._foreach_copy_(copies, sources)
+                copy_each(copies, sources)
 
     def adopt(self) -> None:
         """After :meth:`gather`: make the gradients views of the buffer, which frees their own memory."""
@@ -447,3 +447,13 @@ def _has_float64(device: torch.device) -> bool:
     except TypeError:  # as on MPS
         return False
     return True
+
+
+def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    """Copy each source into its target, in few launches of a device. torch has only a private name for that."""
+    torch._foreach_copy_(list(targets), list(sources))
+
+
+def add_each(targets: Sequence[Tensor], terms: Sequence[Tensor]) -> None:
+    """Add each term to its target, in few launches of a device."""
+    torch._foreach_add_(list(targets), list(terms))

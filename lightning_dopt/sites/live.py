@@ -14,6 +14,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.engine import own_steps, staging
+from lightning_dopt.flat.slots import add_each
 from lightning_dopt.outer.bounded import Peaks
 from lightning_dopt.sync.apply import Rebase, Replace
 
@@ -238,7 +239,7 @@ def _rebase(anchor: Anchor, sent: Tensor, live: Mapping[str, Tensor]) -> None:
         # A device that holds the state has room for one more vector, and takes all tensors in few launches.
         if not sent.is_cpu and all(tensor.device == sent.device for tensor in (anchor.values, *live.values())):
             difference = anchor.values - sent
-            torch._foreach_add_([live[field.name] for field in fields], [field.of(difference) for field in fields])
+            add_each([live[field.name] for field in fields], [field.of(difference) for field in fields])
             return
         for field in fields:
             weights = live[field.name]
