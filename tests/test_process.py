@@ -15,6 +15,7 @@ from tests.support.versions import SHARDS
 AT_IMPORT = {"saving.pl_load", "_CheckpointConnector._select_ckpt_path"}
 AFTER_FITS = AT_IMPORT | {
     "_CheckpointConnector.resume_start",
+    "_AcceleratorConnector._check_config_and_set_final_flags",
     "BatchSizeFinder.setup",
     "tuning._check_scale_batch_size_configuration",
     *(f"DTensor.{name}" for name in ("item", "__float__", "__int__", "__bool__", "data", "__setitem__")),
