@@ -63,7 +63,7 @@ tables: $(NEEDS)recipes  ## measure all tables with a loss of slow_link again, a
 
 # Whole files go to one of three processes. Many tests start processes of their own and wait for them, so one more than cores.
 PARALLEL ?= -n 3 --dist loadfile
-SLICE ?= $(shell expr $$(cat .ci/slice) % 5)
+SLICE ?= $(shell expr $$(cat .ci/slice) % 10)
 
 SUITE = $(if $(SUITE_TMPDIR),TMPDIR=$(SUITE_TMPDIR)) OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras $(PARALLEL)
 ONLY_SLOW := -m "slow and not smoke and not pretrained"
@@ -74,7 +74,7 @@ test: $(NEEDS)test  ## the quick cases, a fit and resume of each family, a hoste
 test-hosted: $(NEEDS)test  ## the slow cases of hosted runs
 	$(SUITE) $(ONLY_SLOW) tests/sites
 
-test-slice: $(NEEDS)all  ## a fifth of the other slow cases: SLICE=0 to 4, or else the one that .ci/slice names
+test-slice: $(NEEDS)all  ## a tenth of the other slow cases: SLICE=0 to 9, or else the one that .ci/slice names
 	$(SUITE) $(ONLY_SLOW) --ignore tests/sites --slice $(SLICE)
 
 test-all: $(NEEDS)all  ## all cases but those that download a model
@@ -136,7 +136,7 @@ FROM_WHEEL = cd dist && OMP_NUM_THREADS=1 ../.venv-wheel/bin/python $(PYTEST) -q
 wheel: wheel-env  ## build the wheel, install it in an environment of its own, and run the README's example and the tutorial
 	$(FROM_WHEEL) tests/docs/test_readme.py $(TUTORIAL)
 
-wheel-jobs: wheel-env  ## the same with the other jobs for users' data
+wheel-jobs: wheel-env  ## the same with the other jobs for users' data; JOBS=FILE chooses one
 	$(FROM_WHEEL) $(JOBS)
 
 # These install Windows' Python and torch into .venv-wine. They need micromamba, and Debian's wine, wine64 and binutils.

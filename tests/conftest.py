@@ -31,7 +31,7 @@ startup.prepare_for_forks()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--slice", type=int, choices=range(SLICES), help="of the slow cases, run only this fifth")
+    parser.addoption("--slice", type=int, choices=range(SLICES), help="of the slow cases, run only this tenth")
     parser.addoption("--all-extras", action="store_true", help="fail instead of skipping if a package is missing")
 
 

@@ -22,7 +22,7 @@ jobs:
       fail-fast: false
       matrix:
         targets: [test-slice in-turn]
-        slice: [0, 1, 2, 3, 4]
+        slice: [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]
         include:
           - targets: lint docs wheel
           - targets: test

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 FULL = os.environ.get("FULL", "0") != "0"
-SLICES = 5
+SLICES = 10
 TURN = int((Path(__file__).parents[2] / ".ci" / "slice").read_text()) // SLICES
 """How often CI has been through all slices. Samples of large tables move with it, so that all their cells get a turn."""
 
