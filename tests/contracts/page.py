@@ -91,6 +91,7 @@ These patches remain:
 | the first strategy | `_CheckpointConnector._select_ckpt_path`, `resume_start` | this package's strategies: ranks agree on the checkpoint |
 | the first fixed ranks under `dopt host` or `dopt join` | how `torch.distributed` encodes objects and creates groups | the whole process: nothing is unpickled, and groups across machines use gloo |
 | the first `SiteStrategy` | `BatchSizeFinder.setup`, `_check_scale_batch_size_configuration` | hosted machines with one device, which may search for a batch size |
+| the first `SlowLinkStrategy`, `SiteStrategy` or `FabricStrategy` | `_check_config_and_set_final_flags` of Lightning's connectors | these strategies, which Lightning would [refuse on MPS](systems.md#apples-mps) |
 | the first `ShardedStrategy` | `DTensor.item`, `__float__`, `__int__`, `__bool__`, `data`, `__setitem__` | its modules: numbers are those of whole weights; `p.data = x` and `p[k] = x` reach the shards |
 | a split by tensor or experts | DTensor's rule for `detect_anomaly` | calls that torch would refuse |
 | a split of fused matrices | how distributed checkpoints save and load a DTensor | strided shards on a mesh of one dimension |
