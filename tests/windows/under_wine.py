@@ -173,6 +173,7 @@ def test_windows_hosts_through_ctrl_c_and_a_killed_launcher(machines):
     windows.launcher().kill()
     while windows.processes("python"):
         time.sleep(0.1)
+    windows.sandbox.restart_server()
 
     stopped_at = len(windows.steps)
     windows.train("host", *LOCAL)

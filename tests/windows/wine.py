@@ -71,11 +71,20 @@ class Sandbox:
         self.enter = ["chrt", "--other", "0", "nsenter", f"--target={self._holder.pid}", "--net"]
         if as_root:
             self.enter += ["--user", "--preserve-credentials"]
+        self._start_server()
+        return self
+
+    def _start_server(self):
         subprocess.run([*self.enter, SERVER, "--persistent"], env=variables(), check=True)
         # Wine's services start with the first program, and would keep the pipe of its output open.
         silent = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
         subprocess.run([*self.enter, LOADER, "cmd", "/c", "exit"], env=variables(), check=True, **silent)
-        return self
+
+    def restart_server(self):
+        """Free the ports of killed processes. Wine's server can keep a socket on which such a process has waited."""
+        subprocess.run([SERVER, "--kill"], env=variables(), check=True)
+        subprocess.run([SERVER, "--wait"], env=variables(), check=True)
+        self._start_server()
 
     def __exit__(self, *_):
         """End the Windows processes of this folder, and no others."""
