@@ -4,8 +4,7 @@ import importlib
 import io
 import json
 import sys
-import tempfile
-import zipfile
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -15,8 +14,7 @@ from lightning_dopt.cli import DoptCLI
 from tests.support.trainer_tools import on_ranks
 
 from . import families, states
-
-FROZEN = Path(__file__).with_name("frozen")
+from .archives import FROZEN, freeze
 
 
 def _family(name, folder, version):
@@ -53,14 +51,7 @@ def main(version):
     if version >= 2 and version != importlib.import_module("lightning_dopt._earlier.formats").FORMAT:
         sys.exit(f"the installed package does not write format {version}")
     names = [name for name, family in families.FAMILIES.items() if family.since <= version]
-    for name in [*names, "states"]:
-        file = FROZEN / f"format{version}" / f"{name}.zip"
-        if file.exists():
-            continue
-        with tempfile.TemporaryDirectory() as folder:
-            contents = _states(version) if name == "states" else _family(name, Path(folder), version)
-        file.parent.mkdir(parents=True, exist_ok=True)
-        with zipfile.ZipFile(file, "x", zipfile.ZIP_DEFLATED) as archive:
-            for path, content in contents.items():
-                archive.writestr(str(path), content)
-        print(file.name, flush=True)
+    frozen = FROZEN / f"format{version}"
+    for name in names:
+        freeze(frozen / f"{name}.zip", partial(_family, name, version=version))
+    freeze(frozen / "states.zip", lambda folder: _states(version))

@@ -1,14 +1,11 @@
-"""Hosted runs in format 3, interrupted in the middle, with the folders of both machines: of ``slow_link``, and of fixed ranks.
+"""Hosted runs from format 3 on, interrupted in the middle, with the folders of both machines: of ``slow_link``, and of fixed ranks.
 
 The two machines of ``slow_link`` have different data, and the second is slower.
 """
 
 import json
 import sys
-import tempfile
-import zipfile
 from functools import partial
-from pathlib import Path
 
 import torch
 from lightning.pytorch import Callback, LightningModule
@@ -20,11 +17,11 @@ from torch.utils.data import DataLoader, TensorDataset
 from lightning_dopt.export import export_checkpoint
 from lightning_dopt.sites.model import read_model
 from lightning_dopt_command.overview.commands import command
+from lightning_dopt_command.store.log import FORMAT
+from tests.releases.archives import FROZEN, contents, freeze
 from tests.support.hosted_scripts import hosted
 from tests.support.relayed_ranks import Machines, results_of
 
-SLOW_LINK = Path(__file__).with_name("frozen") / "sites" / "format3.zip"
-FIXED_RANKS = SLOW_LINK.with_name("format3_fixed_ranks.zip")
 EPOCHS, INTERRUPTED_AT = 6, 50
 JOB = {"strategies": ["gossip"], "steps": 14}
 
@@ -46,6 +43,17 @@ class Regression(LightningModule):
         return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)]
 
 
+class WithTarget(Regression):
+    """Has weights that require a gradient and are in no optimizer. 0.4.0 has them in its rounds."""
+
+    def __init__(self):
+        super().__init__()
+        self.target = nn.Linear(4, 8)
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.net.parameters(), 0.01)
+
+
 class Interrupt(Callback):
     def __init__(self, step):
         self.step = step
@@ -60,10 +68,10 @@ def loader(seed, samples):
     return DataLoader(TensorDataset(inputs, inputs.sum(1, keepdim=True).tanh()), 8, shuffle=seed < 2)
 
 
-def script(machine, interrupted_at=None):
+def script(machine, interrupted_at=None, make=Regression):
     sys.argv = ["train.py"]  # a restart checkpoint belongs to its command line
     torch.manual_seed(0)
-    module = Regression()
+    module = make()
     callbacks = [Interrupt(interrupted_at), ModelCheckpoint("best", monitor="val_loss")]
     trainer = machine.trainer(callbacks, max_epochs=EPOCHS)
     trainer.fit(module, loader(machine.number, 80), loader(2, 16))
@@ -75,13 +83,12 @@ def exported(folder):
     return {name: values.tolist() for name, values in load_file(folder / "model" / "model.safetensors").items()}
 
 
-def contents(folder, *patterns):
-    files = [file for pattern in patterns for file in sorted(folder.glob(pattern)) if file.is_file()]
-    return {str(file.relative_to(folder)): file.read_bytes() for file in files}
+def archive(name):
+    return FROZEN / "sites" / f"{name}.zip"
 
 
-def slow_link_files(folder):
-    hosted(partial(script, interrupted_at=INTERRUPTED_AT), folder, slower=2, check=False)
+def slow_link_files(folder, make=Regression):
+    hosted(partial(script, interrupted_at=INTERRUPTED_AT, make=make), folder, slower=2, check=False)
     model = read_model(str(folder / "objects"))
     weights = {name: values.tolist() for name, values in model["state_dict"].items()}
     expected = json.dumps({"step": model["step"], "weights": weights})
@@ -102,11 +109,6 @@ def fixed_ranks_files(folder):
 
 def main():
     """Write the frozen runs that do not exist yet, with the installed package."""
-    for file, make in {SLOW_LINK: slow_link_files, FIXED_RANKS: fixed_ranks_files}.items():
-        if file.exists():
-            continue
-        with tempfile.TemporaryDirectory() as folder:
-            files = make(Path(folder))
-        with zipfile.ZipFile(file, "x", zipfile.ZIP_DEFLATED) as archive:
-            for path, content in files.items():
-                archive.writestr(path, content)
+    freeze(archive(f"format{FORMAT}"), slow_link_files)
+    freeze(archive(f"format{FORMAT}_target"), partial(slow_link_files, make=WithTarget))
+    freeze(archive(f"format{FORMAT}_fixed_ranks"), fixed_ranks_files)

@@ -18,7 +18,7 @@ import lightning_dopt as dopt
 from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.cli import DoptCLI
 from tests.releases import families, names, states, upgrading
-from tests.releases.freeze import FROZEN
+from tests.releases.archives import FROZEN
 from tests.support.trainer_tools import on_ranks, quiet
 
 FORMATS = range(FORMAT + 1)

@@ -2,6 +2,7 @@
 
 import json
 import zipfile
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -61,13 +62,17 @@ def test_a_hosted_run_of_format_2_is_exported_and_continued(tmp_path):
     assert site.head.reached == run.steps
 
 
-def test_a_hosted_script_of_format_3_is_exported_and_resumes_from_its_machines_checkpoints(tmp_path):
-    zipfile.ZipFile(scripts.SLOW_LINK).extractall(tmp_path)
+@pytest.mark.parametrize(
+    ("name", "make"),
+    [("format3", scripts.Regression), ("format4", scripts.Regression), ("format4_target", scripts.WithTarget)],
+)
+def test_a_hosted_script_is_exported_and_resumes_from_its_machines_checkpoints(name, make, tmp_path):
+    zipfile.ZipFile(scripts.archive(name)).extractall(tmp_path)
     expected, model = json.loads((tmp_path / "model.json").read_text()), read_model(str(tmp_path / "objects"))
     assert model["step"] == expected["step"]
     torch.testing.assert_close([model["state_dict"]], tensors([expected["weights"]]), check_dtype=False)
 
-    host, other = hosted_scripts.hosted(scripts.script, tmp_path, slower=2)
+    host, other = hosted_scripts.hosted(partial(scripts.script, make=make), tmp_path, slower=2)
     for outcome in (host, other):
         assert "Restored all states" in outcome.said
         assert outcome.batches[0].step >= expected["step"]
@@ -75,8 +80,9 @@ def test_a_hosted_script_of_format_3_is_exported_and_resumes_from_its_machines_c
     torch.testing.assert_close(host.result[0], other.result[0], rtol=0, atol=0)
 
 
-def test_stopped_fixed_ranks_of_format_3_continue_to_the_weights_of_their_release(machines, tmp_path):
-    zipfile.ZipFile(scripts.FIXED_RANKS).extractall(tmp_path)
+@pytest.mark.parametrize("version", [3, 4])
+def test_stopped_fixed_ranks_continue_to_the_weights_of_their_release(version, machines, tmp_path):
+    zipfile.ZipFile(scripts.archive(f"format{version}_fixed_ranks")).extractall(tmp_path)
     assert len((tmp_path / "b" / "steps").read_text().splitlines()) < scripts.JOB["steps"]
     command("stop", [str(tmp_path / "a" / "dopt_run"), "--undo"])
     results_of([machines.host(2, scripts.JOB), machines.join("b", scripts.JOB)])
