@@ -67,6 +67,12 @@ class RestartPoints(ModelCheckpoint):
         self._stop = threading.Event()
         self._paths = OwnPaths()
 
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_writer": None, "_writing": None, "_stop": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, _stop=threading.Event())
+
     @property
     def path(self) -> str:
         """Path of the file that lists the replicas, on this machine."""

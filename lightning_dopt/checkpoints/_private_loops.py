@@ -6,7 +6,7 @@ it. If a name disappears, resuming raises an error instead of continuing with ot
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -27,6 +27,13 @@ def training_loaders(trainer: Trainer) -> list[Any] | None:
     if combined is None:
         return None
     return combined.flattened
+
+
+def replace_loaders(trainer: Trainer, replacement: Callable[[Any], Any]) -> None:
+    """Replace each loader that a fit has for training and validation."""
+    for loop in (trainer.fit_loop, trainer.fit_loop.epoch_loop.val_loop):
+        if loop._combined_loader is not None:
+            loop._combined_loader.flattened = list(map(replacement, loop._combined_loader.flattened))
 
 
 def new_training_loaders(trainer: Trainer) -> list[Any]:

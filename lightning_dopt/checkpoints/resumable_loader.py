@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, SupportsIndex
 
 import torch
 from torch import Tensor
@@ -37,10 +38,10 @@ class SeededLoader:
         start: Called with this object at the start of a pass.
     """
 
-    __slots__ = ("_ended", "_epoch", "_loader", "_start", "_stream")
+    __slots__ = ("_ended", "_epoch", "_given", "_loader", "_start", "_stream")
 
     def __init__(self, loader: Any, start: Callable[[SeededLoader], Start]) -> None:
-        self._loader = loader
+        self._loader = self._given = loader
         self._start = start
         self._stream = RandomStream()
         self._epoch: Any = None
@@ -51,6 +52,11 @@ class SeededLoader:
 
     def __len__(self) -> int:
         return len(self._loader)
+
+    @override
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+        """Let a copy or a pickle be that of the user's loader."""
+        return operator.getitem, ([self._given], 0)
 
     def open(self) -> Iterator[Any]:
         """Start a pass. Returns the wrapped loader's iterator, for `fetch` only."""
@@ -220,6 +226,18 @@ def draw(generator: torch.Generator | None = None) -> int:
 def unwrapped(loader: Any) -> Any:
     """Return the loader within a `SeededLoader`, or any other as it is."""
     return loader._loader if issubclass(type(loader), SeededLoader) else loader
+
+
+def standing_for(loader: Any, given: Any) -> Any:
+    """Return ``loader``, which a strategy has made from the ``given`` one in several steps; see :func:`as_given`."""
+    if issubclass(type(loader), SeededLoader):
+        loader._given = given
+    return loader
+
+
+def as_given(loader: Any) -> Any:
+    """Return the loader that Lightning has given to the strategy, and for which this one stands during a fit."""
+    return loader._given if issubclass(type(loader), SeededLoader) else loader
 
 
 def is_stateful(loader: object) -> bool:

@@ -15,6 +15,7 @@ from lightning_dopt.checkpoints.resumable_loader import (
     ResumableLoader,
     SeededLoader,
     Start,
+    as_given,
     draw,
     is_stateful,
 )
@@ -139,8 +140,14 @@ class ExactResume:
             _allow_plateau_step(self._trainer)
 
     def teardown(self) -> None:
-        """Drop references to the trainer, and the state of an interrupted validation."""
+        """Give the trainer its own loaders back, and drop the state of an interrupted validation."""
+        trainer = self._trainer
         self._trainer = self._rng_before_validation = None
+        # A checkpoint that is saved later reads the wrappers if the fit was interrupted, or if Lightning saves other loaders.
+        if trainer is None or self._final is None:
+            return
+        if all(type(loader) is ResumableLoader for loader in _stateful(trainer)):
+            loops.replace_loaders(trainer, as_given)
 
     def _start(self, loader: SeededLoader) -> Start:
         """Return the epoch and the random state with which a training loader begins a pass."""

@@ -25,8 +25,8 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.base import checks
 from lightning_dopt.strategies.base.driver import make_engine
 from lightning_dopt.strategies.base.embeddings import with_dense_tables
-from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
 from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
+from lightning_dopt.strategies.base.weight_copies import CopiesOfWeights
 from lightning_dopt.strategies.base.weights import WeightSwap
 from lightning_dopt.topology import data_weights
 

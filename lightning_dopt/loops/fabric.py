@@ -25,11 +25,11 @@ from lightning_dopt.loops import calls, order
 from lightning_dopt.loops.run import Run
 from lightning_dopt.loops.site import SiteRun
 from lightning_dopt.loops.startup import is_relayed, is_site
-from lightning_dopt.loops.weights import parameters_of
 from lightning_dopt.plan import Plan
-from lightning_dopt.processes import hosted_nodes, rendezvous
+from lightning_dopt.processes import devices, hosted_nodes, rendezvous
 from lightning_dopt.strategies import NAMES
 from lightning_dopt.strategies.base import checks, machines, start
+from lightning_dopt.strategies.base.optimizers import parameters_of
 from lightning_dopt.strategies.machine.loaders import SiteLoaders
 
 
@@ -86,6 +86,7 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
             single.connect(timeout)
         if self.process_group_backend is None and self._crosses_by_gloo():
             _private.set_backend(self, "gloo")
+        devices.take_gloo_without_nccl(self)
         needs_gloo = self.root_device.type == "cpu" or self.process_group_backend == "gloo"
         with rendezvous.connecting(rendezvous.Place.of_strategy(self), timeout, needs_gloo):
             super().setup_environment()

@@ -16,8 +16,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from lightning_dopt._utils.patch import patch
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.loops.weights import parameters_of
 from lightning_dopt.strategies.base.driver import LoopDriver
+from lightning_dopt.strategies.base.optimizers import parameters_of
 from lightning_dopt.strategies.base.user_collectives import UserCollectives
 
 UNSEEN_STEPS = 16

@@ -6,11 +6,12 @@ from collections import OrderedDict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.names import COMPILED, plain_name
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.strategies.base.optimizers import parameters_of
 
 
 def uncompiled(module: nn.Module) -> nn.Module:
@@ -51,11 +52,6 @@ def _is_within(name: str, names: Collection[str]) -> bool:
     """Return whether an entry is one of the weights, or lies below one, as the scales of a quantized weight do."""
     parts = plain_name(name).split(".")
     return any(".".join(parts[:length]) in names for length in range(1, len(parts) + 1))
-
-
-def parameters_of(optimizer: Optimizer) -> list[Tensor]:
-    """Return the parameters of all groups."""
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 class TrainedWeights:

@@ -9,8 +9,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_dopt.comm.groups import device_backend, device_of
+from lightning_dopt.comm.groups import device_backend, device_of, fastest_backend
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.lightning import _private
 
 _WITHOUT_BACKEND = ("mps", "xla", "meta")
 
@@ -29,6 +30,13 @@ def refuse_devices(owner: str, devices: Sequence[torch.device] | None, can_be_si
                 f"{owner}: needs accelerator='cpu' or 'gpu' (CUDA), not {device.type!r}; torch.distributed cannot send from "
                 f"{device.type.upper()}, so use {other}Trainer(accelerator='cpu')"
             )
+
+
+def take_gloo_without_nccl(strategy: Any) -> None:
+    """Let a strategy of Lightning connect GPUs by gloo where torch has no NCCL, as on Windows, unless the user names a backend."""
+    gpus = [device for device in strategy.parallel_devices or () if device.type == "cuda"]
+    if gpus and strategy.process_group_backend is None and fastest_backend(gpus[0]) == "gloo":
+        _private.set_backend(strategy, "gloo")
 
 
 def must_move_to_device(tensor: Any, device: torch.device, group: Any) -> bool:

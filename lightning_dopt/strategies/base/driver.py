@@ -28,9 +28,10 @@ from lightning_dopt.processes.speeds import Speeds
 from lightning_dopt.strategies.base import checks
 from lightning_dopt.strategies.base.loop import Loop, TrainerLoop
 from lightning_dopt.strategies.base.meter import Meter
-from lightning_dopt.strategies.base.optimizers import CopiesOfWeights, OptimizerIndex
+from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.base.two_passes import check_two_passes, first_pass, second_pass
+from lightning_dopt.strategies.base.weight_copies import CopiesOfWeights
 from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
 from lightning_dopt.sync import payoff
 

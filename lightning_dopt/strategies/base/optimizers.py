@@ -2,27 +2,12 @@
 
 from __future__ import annotations
 
-import zlib
-from collections import defaultdict
-from collections.abc import Hashable, Iterator
-from contextlib import contextmanager
-from typing import Any
-
-import torch
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 
-from lightning_dopt._utils.tensors import local
-from lightning_dopt.comm.world import Comm
-from lightning_dopt.engine import Engine
-from lightning_dopt.engine.equal import KnownMeans
 from lightning_dopt.engine.inner import state_tensor
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
-
-State = dict[Tensor, Any]
-_WITHOUT_COPIES = ("torch.optim", "lightning_dopt.")
-"""Packages with optimizers that compute no final model from their states."""
 
 
 class OptimizerIndex:
@@ -62,13 +47,13 @@ class OptimizerIndex:
         self.groups: list[list[str]] = []
         """The names of the trainable parameters of each optimizer."""
         for optimizer in optimizers:
-            self.groups.append([names[id(p)] for p in _parameters(optimizer) if id(p) in names])
+            self.groups.append([names[id(p)] for p in parameters_of(optimizer) if id(p) in names])
         self._check_disjoint()
 
     def _replace_stale(self) -> None:
         present = {id(p) for p in self.trainable.values()}
         for optimizer in self.optimizers:
-            stale = [p for p in _parameters(optimizer) if p.requires_grad and id(p) not in present]
+            stale = [p for p in parameters_of(optimizer) if p.requires_grad and id(p) not in present]
             if not stale:
                 continue
             if len(self.optimizers) > 1 or len(optimizer.param_groups) > 1 or optimizer.state:
@@ -112,121 +97,6 @@ class OptimizerIndex:
         return state_tensor(self.optimizers[self.clock], self.trainable, name, key)
 
 
-class CopiesOfWeights:
-    """Copies of the weights in an optimizer's state: in higher precision, slow weights, or averages.
-
-    Such an optimizer computes the next weights from its copies. A sync must change them like the weights, or the next step
-    undoes the sync. They are found by their values: a state with a distance of at most a tenth of the weights' norm is a copy.
-    So is ``z`` of a schedule-free optimizer, at any distance.
-
-    Args:
-        optimizers: The optimizers of the module.
-    """
-
-    NEAR = 0.1
-
-    def __init__(self, optimizers: list[Optimizer]) -> None:
-        self.optimizers = optimizers
-        self._keys: dict[int, list[str]] = {}
-
-    def _keys_of_copies(self, optimizer: Optimizer) -> list[str]:
-        """The keys of states that are copies of the weights."""
-        if id(optimizer) in self._keys:
-            return self._keys[id(optimizer)]
-        squared_distances: dict[str, float] = defaultdict(float)
-        squared_norm = 0.0
-        for p, state in optimizer.state.items():
-            squared_norm += float(local(p.detach()).abs().square().sum())
-            for key, value in state.items():
-                if isinstance(value, Tensor) and value.shape == p.shape and value.dtype.is_floating_point:
-                    difference = local(value.detach()).to(p.device) - local(p.detach())
-                    squared_distances[key] += float(difference.abs().square().sum())
-        if not squared_norm:
-            # There is no state before the first step, so this result is not cached.
-            return []
-        is_schedule_free = hasattr(optimizer, "eval")
-        keys = []
-        for key, squared_distance in squared_distances.items():
-            is_near = squared_distance < self.NEAR**2 * squared_norm
-            if is_near or (is_schedule_free and key == "z"):
-                keys.append(key)
-        self._keys[id(optimizer)] = keys
-        return keys
-
-    def has_any(self, optimizer: Optimizer) -> bool:
-        """Whether an optimizer keeps copies of the weights."""
-        return bool(self._keys_of_copies(optimizer))
-
-    @contextmanager
-    def following(self, engine: Engine | None = None) -> Iterator[None]:
-        """Add changes of the weights within the block to their copies, unless ``engine`` syncs no parameters."""
-        copies = []
-        if engine is None or any(sync.what.slot == "parameters" for sync in engine.plan):
-            copies = [(optimizer, key) for optimizer in self.optimizers for key in self._keys_of_copies(optimizer)]
-        if not copies:
-            yield
-            return
-        before = {p: local(p.detach()).clone() for optimizer, _ in copies for p in optimizer.state}
-        yield
-        with torch.no_grad():
-            for optimizer, key in copies:
-                for p, state in optimizer.state.items():
-                    if isinstance(state.get(key), Tensor):
-                        copy = local(state[key].detach())
-                        copy.add_((local(p.detach()) - before[p]).to(copy))
-
-    def set_aside(self, optimizers: list[Optimizer]) -> dict[Optimizer, State]:
-        """Give optimizers clones of their copies, and return the states that those with copies had before."""
-        own: dict[Optimizer, dict[Tensor, Any]] = {
-            each: each.state for each in optimizers if self._keys_of_copies(each)
-        }
-        for optimizer, states in own.items():
-            optimizer.state = defaultdict(dict, {p: dict(state) for p, state in states.items()})
-            for state in optimizer.state.values():
-                state |= {key: state[key].clone() for key in self._keys_of_copies(optimizer) if key in state}
-        return own
-
-    def unite(self, engine: Engine) -> Comm[dict[Optimizer, State]]:
-        """Give the optimizers the means of their copies over all replicas, at the end of training.
-
-        ``eval()`` of a schedule-free optimizer computes the final model from them.
-
-        Returns:
-            The states that the changed optimizers had before, which a resumed run needs.
-        """
-        own: dict[Optimizer, State] = {}
-        device = engine.flat.lanes[0].live.device
-        for optimizer in self.optimizers:
-            if engine.world.size == 1 or type(optimizer).__module__.startswith(_WITHOUT_COPIES):
-                continue
-            places = list(self._copies(optimizer))
-            # Ranks with different copies would start different all-reduces, so they compare them first.
-            checksum = zlib.crc32(repr(places).encode())
-            both_signs = torch.tensor([checksum, -checksum], device=device)
-            largest, negated_smallest = yield engine.world.all_reduce_max(both_signs, "consensus")
-            if largest != -negated_smallest:
-                rank_zero_warn(
-                    f"{type(optimizer).__name__}: ranks hold copies of different weights in its state, so these are not "
-                    "averaged; if its eval() changes the weights, call that in on_train_end"
-                )
-                continue
-            if not places:
-                continue
-            own |= self.set_aside([optimizer])
-            clones = {place: local(copy.detach()) for place, copy in self._copies(optimizer).items()}
-            equal = yield from KnownMeans(engine.world).find(clones, device)
-            yield from engine.mean.average([clone for place, clone in clones.items() if place not in equal])
-        return own
-
-    def _copies(self, optimizer: Optimizer) -> dict[Hashable, Tensor]:
-        """Return the copies in an optimizer's state, by the index of their parameter and their key."""
-        keys = self._keys_of_copies(optimizer)
-        copies: dict[Hashable, Tensor] = {}
-        for index, parameter in enumerate(_parameters(optimizer)):
-            state = optimizer.state.get(parameter, {})
-            copies |= {(index, key): state[key] for key in keys if key in state}
-        return copies
-
-
-def _parameters(optimizer: Optimizer) -> list[Tensor]:
+def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+    """Return the parameters of all groups."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]

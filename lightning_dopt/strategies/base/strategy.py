@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from abc import abstractmethod
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from functools import partial, update_wrapper
@@ -31,8 +32,9 @@ from lightning_dopt.strategies.base.checks import refuse_hosted_run, refuse_uneq
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.flags import FlagExchange, PendingStop
 from lightning_dopt.strategies.base.meter import log_total
-from lightning_dopt.strategies.base.optimizers import State
 from lightning_dopt.strategies.base.options import check_backend, refuse_unknown
+from lightning_dopt.strategies.base.pickling import unused_state
+from lightning_dopt.strategies.base.weight_copies import State
 from lightning_dopt.strategies.base.written import WrittenWeights
 
 T = TypeVar("T")
@@ -69,6 +71,9 @@ class BaseStrategy(RankFiles):
     __signature__: inspect.Signature | None
     _watch: Watch | None = None
     _signal: StopSignal | None = None
+    _of_lightning: Sequence[str] = ()
+    _unused: dict[str, Any] | None = None
+    """All other attributes, as they were before the first run."""
 
     def __init__(self, *, timeout: timedelta | float, process_group_backend: str | None, **options: Any) -> None:
         name = type(self).__name__
@@ -79,7 +84,9 @@ class BaseStrategy(RankFiles):
         self._flags = FlagExchange(self, self._name_failed_rank)
         self.ledger = Ledger()
         """The bytes that this rank has sent in the present or the last fit."""
+        own = set(vars(self))
         super().__init__(timeout=self.timeout, process_group_backend=process_group_backend, **options)  # type: ignore[call-arg]
+        self._of_lightning = sorted(vars(self).keys() - own)
         _private.let_choose_checkpoints(RankFiles)
 
     def __new__(cls, *args: Any, **options: Any) -> Any:
@@ -110,6 +117,14 @@ class BaseStrategy(RankFiles):
         A subclass cannot do this in ``__new__``: jsonargparse would read the options from there, and no longer from ``__init__``.
         """
         return None
+
+    @override
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the options, the module and its optimizers. The state of a plan is saved in checkpoints only."""
+        state = super().__getstate__()
+        if self._unused is None:
+            return state
+        return self._unused | {name: state[name] for name in self._of_lightning}
 
     @override
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -150,6 +165,7 @@ class BaseStrategy(RankFiles):
     def set_world_ranks(self) -> None:
         """Refuse devices that cannot communicate. Called when the Trainer is made, before any process starts."""
         devices.refuse_devices(type(self).__name__, self.parallel_devices, can_be_single=self._can_be_single)
+        devices.take_gloo_without_nccl(self)
         if not self._joins_hosted_runs and not self._why_not_relayed():
             hosted_nodes.take_place(self)
         super().set_world_ranks()  # type: ignore[misc]
@@ -182,6 +198,8 @@ class BaseStrategy(RankFiles):
             SyncError: not all processes came within ``timeout``, or they cannot reach each other's ports.
             ValueError: this is a fit under ``dopt host`` or ``dopt join``, and the strategy cannot join their run.
         """
+        if self._unused is None and self._of_lightning:
+            self._unused = unused_state(self, self._of_lightning)
         self._enter_hosted_run()
         failure.warn_of_stale_addresses()
         self.set_world_ranks()

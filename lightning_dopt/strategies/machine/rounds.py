@@ -29,7 +29,7 @@ from lightning_dopt.sites.layout import Layout
 from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.sites.rules import Rules
 from lightning_dopt.sites.site import Site
-from lightning_dopt.strategies.base.optimizers import CopiesOfWeights
+from lightning_dopt.strategies.base.weight_copies import CopiesOfWeights
 from lightning_dopt.strategies.base.written import updates_last
 from lightning_dopt.strategies.machine import rewound
 from lightning_dopt.strategies.machine.accounting import StoreAccount, metrics_of

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from typing_extensions import override
 
-from lightning_dopt.checkpoints.resumable_loader import is_stateful
+from lightning_dopt.checkpoints.resumable_loader import is_stateful, standing_for
 from lightning_dopt.checkpoints.rng import portable_state, set_portable_state
 from lightning_dopt.comm import ProcessGroupWorld, plain
 from lightning_dopt.comm.mesh import Mesh
@@ -94,7 +94,7 @@ class PipelineRanks(Collectives):
                 f"Clapping: {type(dataloader).__name__} keeps its own position; use an ordinary DataLoader"
             )
         self._lazy = LazyBatches(dataloader, self.probability, self.seed, lambda: trainer.current_epoch)
-        return super().process_dataloader(self._lazy)
+        return standing_for(super().process_dataloader(self._lazy), dataloader)
 
     @override
     def _make_groups(self) -> None:

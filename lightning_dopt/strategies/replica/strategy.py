@@ -652,10 +652,3 @@ class ReplicaStrategy(Collectives):
         if self.world is not None and not self.tolerant and not self.interrupted:
             self.world.close()  # a process may see hundreds of fits
         super().teardown()
-
-    @override
-    def __getstate__(self) -> dict[str, Any]:
-        """The state without objects that cannot be pickled, for launchers that start new interpreters."""
-        state = super().__getstate__()
-        state.update(_signal=None, driver=None, _agreement=None, _evaluation=None)
-        return state

@@ -19,6 +19,7 @@ from lightning_dopt import plans
 from lightning_dopt._utils.checks import check_choice, check_duration
 from lightning_dopt._utils.part import as_part
 from lightning_dopt._utils.random import key
+from lightning_dopt.checkpoints.resumable_loader import standing_for
 from lightning_dopt.checkpoints.resume import ExactResume
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
 from lightning_dopt.engine.placement import Offload
@@ -274,9 +275,10 @@ class AtSite(BaseStrategy):
     @override
     def process_dataloader(self, dataloader: object) -> object:
         """Give a training loader this site's order or share."""
-        if self._rounds is not None and self._rounds.loaders.training:
-            dataloader = self._rounds.loaders.adapt(dataloader)
-        return super().process_dataloader(dataloader)
+        if self._rounds is None or not self._rounds.loaders.training:
+            return super().process_dataloader(dataloader)
+        adapted = self._rounds.loaders.adapt(dataloader)
+        return standing_for(super().process_dataloader(adapted), dataloader)
 
     @override
     def batch_to_device(self, batch: Any, device: torch.device | None = None, dataloader_idx: int = 0) -> Any:
