@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -31,15 +32,23 @@ class _Copy:
             start += count
 
 
+class _OfThread(threading.local):
+    """Each thread has a stream of its own, which decides when its numbers can be read."""
+
+    def __init__(self) -> None:
+        self.held: list[list[tuple[Tensor, Act]]] = []
+        self.reads_at_once = False
+
+
 _queued: list[tuple[Tensor, Act]] = []
 _copies: list[_Copy] = []
-_held: list[list[tuple[Tensor, Act]]] = []
+_thread = _OfThread()
 _MANY = 4096  # without an engine, advance() is never called
 
 
 def read(value: Tensor, act: Act) -> None:
     """Call ``act`` with the numbers in a small tensor: now if it is on the host, otherwise in a later :func:`advance`."""
-    if value.is_cpu:
+    if value.is_cpu or _thread.reads_at_once:
         act(value.view(-1).tolist() if value.dim() else [value.item()])
         return
     if value.is_meta:  # in a forecast, without values
@@ -49,10 +58,15 @@ def read(value: Tensor, act: Act) -> None:
         advance()
 
 
+def read_at_once() -> None:
+    """Let the calling thread wait for its numbers. :func:`advance` would read them on the stream of training, too early."""
+    _thread.reads_at_once = True
+
+
 def check(value: Tensor, act: Act) -> None:
     """As :func:`read`, for code that may run on a side stream, see :func:`holding`."""
-    if _held and not value.is_cpu:
-        _held[-1].append((value, act))
+    if _thread.held and not value.is_cpu:
+        _thread.held[-1].append((value, act))
     else:
         read(value, act)
 
@@ -60,11 +74,11 @@ def check(value: Tensor, act: Act) -> None:
 @contextmanager
 def holding(numbers: list[tuple[Tensor, Act]]) -> Iterator[None]:
     """Within the block, :func:`check` only appends to ``numbers``: they cannot be read before the main stream has joined."""
-    _held.append(numbers)
+    _thread.held.append(numbers)
     try:
         yield
     finally:
-        _held.pop()
+        _thread.held.pop()
 
 
 def advance() -> None:

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
+from lightning_dopt._utils.products import matmul
 from lightning_dopt._utils.random import key
 from lightning_dopt.compress import Compressor, Int4, Int8, LowRank, Sign, TopK
 from lightning_dopt.compress.base import Shape
@@ -189,7 +190,7 @@ def negative_cosines(sketches: Tensor) -> float:
     Args:
         sketches: One row per rank, at least two.
     """
-    products = sketches @ sketches.T
+    products = matmul(sketches, sketches.T)
     above = torch.ones_like(products, dtype=torch.bool).triu(1)
     return float((products[above] < 0.0).double().mean())
 

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
+from lightning_dopt._utils.products import matmul
 from lightning_dopt.combine.base import Combine, Decode, SyncLike
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.errors import RefusalError
@@ -96,7 +97,7 @@ class Clipped(Robust):
         radius = lengths.median()
         shorter = torch.where(lengths > radius, radius / lengths, 1.0).to(stack.dtype)
         stack.flatten(1).masked_fill_(lengths.isinf().unsqueeze(1), 0.0)  # avoids inf * 0 = nan
-        out += torch.einsum("j,j...->...", shorter / len(stack), stack)
+        out += matmul(shorter[None] / len(stack), stack.flatten(1)).view_as(out)
 
 
 def _median(stack: Tensor, out: Tensor) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -17,6 +18,7 @@ from lightning_dopt.comm import single
 _MARGIN = 30.0
 """Seconds before the timeout at which a rank gives up on a device: at the timeout NCCL ends the process."""
 _UNUSED_TAG = 2**30
+_TAKES_DEVICE = "device_id" in inspect.signature(dist.new_group).parameters
 _ours: WeakSet[dist.ProcessGroup] = WeakSet()
 
 
@@ -62,12 +64,28 @@ def unsplit(backend: str | None = None) -> Iterator[None]:
         default.bound_device_id = bound
 
 
+def binding(backend: str | None) -> dict[str, Any]:
+    """Return the option that binds a new group with NCCL to this rank's GPU; ``None`` means the default group's backend.
+
+    Without it, torch 2.15 and later take the GPU with the number ``LOCAL_RANK``, whatever ``set_device`` has chosen.
+    """
+    if not _TAKES_DEVICE:
+        return {}
+    default: Any = dist.group.WORLD
+    config = dist.BackendConfig(dist.Backend(backend or dist.get_backend_config()))
+    for kind, name in config.get_device_backend_map().items():
+        if "nccl" in name and getattr(torch, kind).is_available():
+            current = torch.device(kind, getattr(torch, kind).current_device())
+            return {"device_id": getattr(default, "bound_device_id", None) or current}
+    return {"device_id": None}
+
+
 def new_group(ranks: list[int] | None, timeout: timedelta, backend: str | None) -> Any:
     """Create a process group, as ``torch.distributed.new_group`` does. Collective over all processes."""
     if single.is_active():
         backend = None
     with unsplit(backend):
-        group = dist.new_group(ranks, timeout=timeout, backend=backend)
+        group = dist.new_group(ranks, timeout=timeout, backend=backend, **binding(backend))
     if isinstance(group, dist.ProcessGroup):  # a rank outside the group gets a placeholder
         _ours.add(group)
     return group

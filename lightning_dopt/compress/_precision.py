@@ -25,13 +25,17 @@ def _precision(default: torch.dtype, autocasts: Mapping[str, torch.dtype], enabl
     with ExitStack() as stack:
         for kind, dtype in autocasts.items():
             stack.enter_context(torch.autocast(kind, dtype, enabled))
-        stack.callback(torch.set_default_dtype, torch.get_default_dtype())
-        torch.set_default_dtype(default)
+        if default != torch.get_default_dtype():
+            stack.callback(torch.set_default_dtype, torch.get_default_dtype())
+            torch.set_default_dtype(default)
         yield
 
 
 def full_precision(device: torch.device) -> AbstractContextManager[None]:
-    """Within the block autocast is off for the host and for ``device``, and the default dtype is at least float32."""
+    """Within the block autocast is off for the host and for ``device``, and the default dtype is at least float32.
+
+    The default dtype belongs to the whole process, so a thread that runs during training must not call this.
+    """
     default, autocasts = torch.get_default_dtype(), _autocasts(device)
     if default.itemsize >= 4 and not autocasts:
         return _UNCHANGED

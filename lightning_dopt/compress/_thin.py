@@ -12,6 +12,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from lightning_dopt._utils.products import add_matmul, matmul
+
 _ROWS = 1 << 18
 """Elements of the result processed at a time when columns are added one by one."""
 _FEW = 4
@@ -21,18 +23,19 @@ _FEW = 4
 def times(matrices: Sequence[Tensor], q: Tensor) -> Tensor:
     """``M_i Q_i`` for matrices (a, b) and ``q`` (count, b, r): (count, a, r)."""
     if q.device.type != "cpu":
-        return torch.stack(list(matrices)) @ q
+        return matmul(torch.stack(list(matrices)), q)
     rows = q.mT.contiguous()
     if q.shape[-1] <= _FEW:
-        return torch.stack([m @ row.T for m, row in zip(matrices, rows, strict=True)])
-    return torch.stack([row @ m.T for m, row in zip(matrices, rows, strict=True)]).mT.contiguous()
+        return torch.stack([matmul(m, row.T) for m, row in zip(matrices, rows, strict=True)])
+    return torch.stack([matmul(row, m.T) for m, row in zip(matrices, rows, strict=True)]).mT.contiguous()
 
 
 def transposed_times(matrices: Sequence[Tensor], p: Tensor) -> Tensor:
     """``M_i^T P_i`` for matrices (a, b) and ``p`` (count, a, r): (count, b, r)."""
     if p.device.type != "cpu":
-        return torch.stack(list(matrices)).mT @ p
-    return torch.stack([row @ m for m, row in zip(matrices, p.mT.contiguous(), strict=True)]).mT.contiguous()
+        return matmul(torch.stack(list(matrices)).mT, p)
+    rows = p.mT.contiguous()
+    return torch.stack([matmul(row, m) for m, row in zip(matrices, rows, strict=True)]).mT.contiguous()
 
 
 def add_products(results: Sequence[Tensor], p: Tensor, q: Tensor, factor: float, clear: bool = False) -> None:
@@ -44,9 +47,9 @@ def add_products(results: Sequence[Tensor], p: Tensor, q: Tensor, factor: float,
         if left.device.type == "cpu" and left.shape[1] <= _FEW:
             _add_columns(result, left, right, clear)
         elif clear:
-            torch.mm(left, right, out=result)
+            matmul(left, right, out=result)
         else:
-            result.addmm_(left, right)
+            add_matmul(result, left, right)
 
 
 def _add_columns(result: Tensor, left: Tensor, right: Tensor, clear: bool) -> None:
@@ -55,6 +58,6 @@ def _add_columns(result: Tensor, left: Tensor, right: Tensor, clear: bool) -> No
         rows, part = left[first : first + step], result[first : first + step]
         for k in range(left.shape[1]):
             if clear and not k:
-                torch.mm(rows[:, :1], right[:1], out=part)
+                matmul(rows[:, :1], right[:1], out=part)
             else:
-                part.addmm_(rows[:, k : k + 1], right[k : k + 1])
+                add_matmul(part, rows[:, k : k + 1], right[k : k + 1])

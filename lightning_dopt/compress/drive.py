@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt._utils.products import matmul
 from lightning_dopt.compress import _native as native
 from lightning_dopt.compress._wire import (
     FlatCompressor,
@@ -113,10 +114,8 @@ def _hadamard(x: Tensor, scratch: Tensor | None = None) -> Tensor:
     a = 1 << (width.bit_length() // 2)
     b = width // a
     half = (torch.empty_like(x) if scratch is None else scratch).view(rows, a, b)
-    torch.mm(
-        x.view(-1, b), _sylvester(b, x.device), out=half.view(-1, b)
-    )  # autocast leaves products with ``out`` alone
-    torch.bmm(_sylvester(a, x.device).expand(rows, a, a), half, out=x.view(rows, a, b))
+    matmul(x.view(-1, b), _sylvester(b, x.device), out=half.view(-1, b))
+    matmul(_sylvester(a, x.device).expand(rows, a, a), half, out=x.view(rows, a, b))
     return x
 
 

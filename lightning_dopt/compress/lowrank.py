@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
+from lightning_dopt._utils.products import matmul
 from lightning_dopt.compress._thin import add_products, times, transposed_times
 from lightning_dopt.compress._wire import as_bytes, check_length, section
 from lightning_dopt.compress.base import Compressor, ManyRounds, Room, Rounds, Shape, join, numel, split
@@ -143,7 +144,7 @@ class LowRank(Compressor):
         m = x.detach().reshape(a, b)
         p, q = _leading(m, r, seed)
         u, s, v = torch.linalg.svd(q, full_matrices=False)
-        best = (p @ v[:r].T) @ (u[:, :r] * s[:r]).T
+        best = matmul(matmul(p, v[:r].T), (u[:, :r] * s[:r]).T)
         return torch.sub(m, best, out=best).square_().sum()
 
     def rounds(self, x: Tensor, state: dict[str, Tensor], seed: int, size: int) -> Rounds:
@@ -225,8 +226,8 @@ def _leading(m: Tensor, r: int, seed: int) -> tuple[Tensor, Tensor]:
     a, b = m.shape
     q = _gaussian(b, min(r + _EXTRA, a, b), torch.Generator().manual_seed(seed), m)
     for _ in range(_ITERATIONS):
-        p = orthonormal(m @ q)
-        q = m.T @ p
+        p = orthonormal(matmul(m, q))
+        q = matmul(m.T, p)
     return p, q
 
 

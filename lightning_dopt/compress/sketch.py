@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
+from lightning_dopt._utils.products import matmul
 from lightning_dopt._utils.random import key
 from lightning_dopt.compress._wire import TILE, FlatCompressor, as_bytes, section, unpack_signs
 from lightning_dopt.compress.base import Rounds, Shape, numel
@@ -210,7 +211,7 @@ def _rotate(rows: Tensor, factor: float) -> None:
     a = 1 << (n.bit_length() - 1) // 2
     left, right = _hadamard(a, rows) * (factor / math.sqrt(n)), _hadamard(n // a, rows)
     # The transform is the Kronecker product of two small matrices, so it takes two products that fit in cache.
-    rows.view(-1, a, n // a).copy_((left @ rows.view(-1, a, n // a)) @ right)
+    rows.view(-1, a, n // a).copy_(matmul(matmul(left, rows.view(-1, a, n // a)), right))
 
 
 def _hadamard(n: int, like: Tensor) -> Tensor:

@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt._utils.products import matmul
 from lightning_dopt.compress._wire import DEVICE_TILE, TILE, check_length
 from lightning_dopt.compress.base import Compressor, Rule, Shape, combined, numel
 from lightning_dopt.compress.sparse_blocks import BlockTopK
@@ -95,7 +96,7 @@ class DCTTopK(Compressor):
             part = matrices[these, strip.start * h : strip.stop * h]
             gap = (columns * w - part.shape[2], (strip.stop - strip.start) * h - part.shape[1])
             part = pad(part, (0, gap[0], 0, gap[1])) if any(gap) else part
-            part = left @ (part.reshape(-1, w) @ right).view(-1, h, columns * w)
+            part = matmul(left, matmul(part.reshape(-1, w), right).view(-1, h, columns * w))
             yield part.view(-1, h, columns, w).transpose(1, 2).reshape(-1, h * w).float().contiguous()
 
     def decode_add(self, payload: Tensor, out: Tensor, weight: float = 1.0, seed: int = 0) -> None:
@@ -157,7 +158,7 @@ class DCTTopK(Compressor):
         for these, strip in self._tiles(out.shape, out.device):
             weighted = left.index_select(0, down[these, strip].reshape(-1)).mul_(values[these, strip].reshape(-1, 1))
             chosen = right.index_select(0, across[these, strip].reshape(-1))
-            part = torch.bmm(weighted.view(-1, count, h).transpose(1, 2), chosen.view(-1, count, w))
+            part = matmul(weighted.view(-1, count, h).transpose(1, 2), chosen.view(-1, count, w))
             lines = dense[these, strip.start * h : strip.stop * h]
             part = part.view(len(lines), -1, columns, h, w).transpose(2, 3)
             if part.numel() == lines.numel():
@@ -186,9 +187,9 @@ class DCTTopK(Compressor):
         target = out.detach()
         dense = target.view(matrices) if target.is_contiguous() else z.new_zeros(matrices)
         for these, strip in self._tiles(out.shape, out.device):
-            part = left @ z[these, strip].transpose(2, 3).reshape(-1, h, columns * w)
+            part = matmul(left, z[these, strip].transpose(2, 3).reshape(-1, h, columns * w))
             lines = dense[these, strip.start * h : strip.stop * h]
-            part = (part.view(-1, w) @ right).view(len(lines), -1, columns * w)
+            part = matmul(part.view(-1, w), right).view(len(lines), -1, columns * w)
             lines.add_(part[:, : lines.shape[1], : lines.shape[2]])
         if not target.is_contiguous():
             target.add_(dense.view(out.shape))

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_choice
+from lightning_dopt._utils.products import matmul
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Field, Lane
@@ -32,7 +33,7 @@ def polar(x: Tensor, method: Method = "svd") -> Tensor:
     result = _newton_schulz(y) if method == "newton_schulz" else None
     if result is None:
         u, _, vh = torch.linalg.svd(y, full_matrices=False)
-        result = u @ vh
+        result = matmul(u, vh)
     return result.to(x.dtype)
 
 
@@ -41,10 +42,10 @@ def _newton_schulz(y: Tensor) -> Tensor | None:
     eye = torch.eye(y.shape[1], dtype=y.dtype, device=y.device)
     bound = 8 * y.shape[0] ** 0.5 * torch.finfo(y.dtype).eps
     for _ in range(20):
-        gap = eye - y.T @ y
+        gap = eye - matmul(y.T, y)
         if float(gap.abs().amax()) <= bound:
             return y
-        y = y + 0.5 * (y @ gap)
+        y = y + 0.5 * matmul(y, gap)
     return None
 
 
@@ -54,8 +55,8 @@ def tangent(x: Tensor, z: Tensor) -> Tensor:
         return tangent(x.T, z.T).T
     wide = torch.promote_types(z.dtype, torch.float32)
     point, vector = x.to(wide), z.to(wide)
-    product = point.T @ vector
-    return (vector - point @ (product + product.T).mul(0.5)).to(z.dtype)
+    product = matmul(point.T, vector)
+    return (vector - matmul(point, (product + product.T).mul(0.5))).to(z.dtype)
 
 
 class Stiefel(Correction):

@@ -12,6 +12,9 @@ from typing_extensions import override
 from lightning_dopt._utils import later as _later
 from lightning_dopt.comm.world import Pending
 
+WITHOUT_STREAMS = ("cpu", "meta", "mps")
+"""MPS has a class ``Stream`` from torch 2.15 on, but its functions and events do not follow those of CUDA."""
+
 
 def functions_of(device: torch.device) -> Any:
     """The module with the device's streams; the CPU's, which do nothing, where there are none."""
@@ -22,12 +25,9 @@ def functions_of(device: torch.device) -> Any:
 
 
 def has_streams(device: torch.device) -> bool:
-    """Return whether a device can work for several threads at once. MPS has a single queue, which they must not share."""
-    return device.type not in ("cpu", "meta") and _has_stream_class(getattr(torch, device.type, None))
-
-
-def _has_stream_class(functions: Any) -> bool:
-    return isinstance(getattr(functions, "Stream", None), type)
+    """Return whether a device can work for several threads at once, on streams like those of CUDA."""
+    functions = getattr(torch, device.type, None)
+    return device.type not in WITHOUT_STREAMS and isinstance(getattr(functions, "Stream", None), type)
 
 
 class SideStream:
@@ -41,8 +41,7 @@ class SideStream:
     """
 
     def __init__(self, device: torch.device) -> None:
-        functions = functions_of(device)
-        self._functions = functions if _has_stream_class(functions) else torch.cpu
+        self._functions = functions_of(device) if has_streams(device) else torch.cpu
         self._stream = self._functions.Stream()
         self._deferred_checks: list[tuple[torch.Tensor, _later.Act]] = []
 
@@ -60,6 +59,7 @@ class SideStream:
     def adopt_thread(self) -> None:
         """Run all later operations of the calling thread on this stream. Those of a new thread would wait behind training."""
         self._functions.stream(self._stream).__enter__()
+        _later.read_at_once()
 
     def join(self) -> None:
         """Let the current stream wait for this one, and queue the checks of numbers that were computed here."""

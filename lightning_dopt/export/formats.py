@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt import lowrank
+from lightning_dopt._utils.products import matmul
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import adapters, low_rank
 from lightning_dopt.export.causal_lm import ADAPTER, unzip
@@ -99,7 +100,7 @@ def _merged(state: State, scale: float, transposed: list[str]) -> State:
     """Add LoRA adapters to their weights."""
     merged = {name.replace(".base_layer.", "."): value for name, value in state.items() if ".lora_" not in name}
     for layer in (name.partition(".lora_A.")[0] for name in state if ".lora_A." in name):
-        change = scale * state[f"{layer}.lora_B.{ADAPTER}.weight"] @ state[f"{layer}.lora_A.{ADAPTER}.weight"]
+        change = matmul(scale * state[f"{layer}.lora_B.{ADAPTER}.weight"], state[f"{layer}.lora_A.{ADAPTER}.weight"])
         merged[f"{layer}.weight"] = merged[f"{layer}.weight"] + (change.T if layer in transposed else change)
     return merged
 

@@ -120,7 +120,7 @@ def connect_ranks(device: torch.device, timeout: timedelta, plan: Plan) -> None:
     place = rendezvous.Place.of_environment()
     backend = _backend(device, place, plan)
     with rendezvous.connecting(place, timeout, backend == "gloo"):
-        dist.init_process_group(backend, timeout=timeout)
+        dist.init_process_group(backend, timeout=timeout, **groups.binding(backend))
 
 
 def _backend(device: torch.device, place: rendezvous.Place | None, plan: Plan) -> str:

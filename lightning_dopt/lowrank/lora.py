@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt._utils.products import matmul
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank.cola_sltrain import SparseLinear
 from lightning_dopt.lowrank.grass import GrassLinear
@@ -173,7 +174,7 @@ def merge(model: nn.Module) -> nn.Module:
 
 
 def _dense(module: FactoredLinear | GrassLinear | SparseLinear) -> nn.Linear:
-    weight = module.b @ module.a if isinstance(module, FactoredLinear) else module.weight()
+    weight = matmul(module.b, module.a) if isinstance(module, FactoredLinear) else module.weight()
     linear = nn.Linear(module.in_features, module.out_features, bias=False, device="meta")
     linear.weight, linear.bias = nn.Parameter(weight), module.bias
     return linear

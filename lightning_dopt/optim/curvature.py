@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from lightning_dopt._utils.products import matmul
 from lightning_dopt.compress.base import join, split
 
 _SEED = 0x6E4D
@@ -40,7 +41,7 @@ def largest_curvature(loss: Tensor, parameters: Sequence[Tensor], iterations: in
     before, diagonal, off_diagonal = torch.zeros_like(now), [], [0.0]
     for _ in range(min(iterations, size)):
         product = times(now) - off_diagonal[-1] * before
-        diagonal.append(float(product @ now))
+        diagonal.append(float(matmul(product, now)))
         product -= diagonal[-1] * now
         off_diagonal.append(float(product.norm()))
         if off_diagonal[-1] <= 1e-6 * max(map(abs, [*diagonal, *off_diagonal[:-1]])):

@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.checks import check_choice, check_float
+from lightning_dopt._utils.products import matmul
 from lightning_dopt._utils.tensors import local
 from lightning_dopt.comm.ledger import Ledger, all_gather_bytes
 from lightning_dopt.errors import RefusalError
@@ -246,8 +247,8 @@ def orthonormalize(matrix: Tensor) -> Tensor:
         return orthonormalize(matrix.mT).mT
     x = matrix / (1.02 * matrix.norm()).clamp(min=torch.finfo(matrix.dtype).tiny)
     for a, b, c in _POLAR_EXPRESS:
-        gram = x @ x.mT
-        x = a * x + (b * gram + c * gram @ gram) @ x
+        gram = matmul(x, x.mT)
+        x = a * x + matmul(b * gram + matmul(c * gram, gram), x)
     return x
 
 

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
+from lightning_dopt._utils.products import matmul
 from lightning_dopt._utils.random import key
 from lightning_dopt.optim.per_tensor import PerTensor
 
@@ -126,10 +127,10 @@ class GaLore(_ProjectedAdamW):
         state["projection"] = left[:, : group["rank"]].to(grad.dtype).contiguous()
 
     def _project(self, state: dict[str, Any], grad: Tensor) -> Tensor:
-        return state["projection"].t() @ grad
+        return matmul(state["projection"].t(), grad)
 
     def _back(self, state: dict[str, Any], update: Tensor, grad: Tensor) -> Tensor:
-        return state["projection"] @ update
+        return matmul(state["projection"], update)
 
 
 class Grass(_ProjectedAdamW):

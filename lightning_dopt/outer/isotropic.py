@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_float
+from lightning_dopt._utils.products import matmul
 from lightning_dopt.outer.optimizers import Outer
 
 _LARGE = 64
@@ -70,7 +71,7 @@ def with_equal_singular_values(matrix: Tensor) -> Tensor:
     smallest = s[0] * max(matrix.shape) * torch.finfo(s.dtype).eps
     nonzero = s > smallest
     mean = s.sum() / nonzero.sum().clamp(min=1)
-    return (u * (mean * nonzero)) @ vh
+    return matmul(u * (mean * nonzero), vh)
 
 
 def _by_eigenvectors(tall: Tensor) -> Tensor:
@@ -89,4 +90,4 @@ def _by_eigenvectors(tall: Tensor) -> Tensor:
     s = squares.clamp(min=0.0).sqrt()
     nonzero = s > s[-1] * len(tall) * torch.finfo(tall.dtype).eps
     factors = torch.where(nonzero, s.sum() / nonzero.sum().clamp(min=1) / s, 0.0)
-    return tall @ ((v * factors) @ v.T).to(tall.dtype)
+    return matmul(tall, ((v * factors) @ v.T).to(tall.dtype))

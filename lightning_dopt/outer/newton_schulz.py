@@ -8,6 +8,8 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
+from lightning_dopt._utils.products import add_matmul, is_rounded, matmul
+
 COEFFICIENTS = (3.4445, -4.775, 2.0315)
 """Muon's polynomial ``a s + b s^3 + c s^5`` (Jordan et al., 2024): steep at 0, and then between 0.68 and 1.2."""
 ITERATIONS = 3
@@ -57,7 +59,7 @@ def make_isotropic(tensors: Iterable[Tensor], share: float = 1.0, project: bool 
         count = max(1, _TILE // side**2)
         for first in range(0, len(matrices), count):
             batch = matrices[first : first + count]
-            factors = _factors(torch.stack([tall.T @ tall for tall in batch]), share, project)
+            factors = _factors(torch.stack([_gram(tall) for tall in batch]), share, project)
             for tall, factor in zip(batch, factors, strict=True):
                 _multiply(tall, factor)
 
@@ -70,7 +72,7 @@ def make_each_isotropic(stack: Tensor, share: float = 1.0, project: bool = False
     tall = stack.flatten(2)
     if tall.shape[1] < tall.shape[2]:
         tall = tall.mT
-    product = tall.bmm(_factors(tall.mT.bmm(tall), share, project))
+    product = matmul(tall, _factors(matmul(tall.mT, tall), share, project))
     tall.sign_().abs_().mul_(product)  # keeps the zeros of pruned weights
 
 
@@ -92,7 +94,7 @@ def _in_half(tall: Tensor, share: float, project: bool) -> None:
         gram += _symmetric_product(rows.T[None], rows[None])
     norm = torch.linalg.matrix_norm(gram[0]).clamp_(min=1.0)  # unless it is zero
     factor = _polynomial(gram.div_(norm), half=True)[0].half()
-    products = [rows.half() @ factor for rows in parts]
+    products = [matmul(rows.half(), factor) for rows in parts]
     # These two also follow from the Gram matrix, but the factor would amplify its rounding errors a thousandfold.
     overlap = torch.stack([(rows * product).sum() for rows, product in zip(parts, products, strict=True)]).sum()
     square = torch.stack([product.float().square_().sum() for product in products]).sum()
@@ -111,7 +113,7 @@ def _symmetric_product(left: Tensor, right: Tensor) -> Tensor:
     height = -(-side // _BANDS)
     for first in range(0, side, height):
         last = first + height
-        band = left[:, first:last] @ right[:, :, :last]
+        band = matmul(left[:, first:last], right[:, :, :last])
         product[:, first:last, :last] = band
         product[:, :first, first:last] = band[:, :, :first].mT
     return product
@@ -130,6 +132,18 @@ def _is_matrix(shape: torch.Size) -> bool:
     return len(shape) > 1 and 1 < shape[0] < shape.numel()
 
 
+def _gram(tall: Tensor) -> Tensor:
+    """Return ``D^T D``."""
+    if not is_rounded(tall):
+        return matmul(tall.T, tall)
+    # An exact product then copies its operands, so it gets a few rows at a time.
+    side = tall.shape[1]
+    gram = tall.new_zeros(side, side)
+    for rows in torch.split(tall, max(side, _TILE // side)):
+        gram += matmul(rows.T, rows)
+    return gram
+
+
 def _factors(gram: Tensor, share: float, project: bool) -> Tensor:
     """Return ``Q`` for each ``D^T D`` of a batch, so that ``D Q`` is the result."""
     tiny = torch.finfo(gram.dtype).tiny
@@ -137,7 +151,7 @@ def _factors(gram: Tensor, share: float, project: bool) -> Tensor:
     gram /= torch.linalg.matrix_norm(gram, keepdim=True).clamp_(min=tiny)
     factor = _polynomial(gram)
     overlap = (factor * gram).sum((1, 2), keepdim=True)
-    square = factor.bmm(gram).mul_(factor).sum((1, 2), keepdim=True)
+    square = matmul(factor, gram).mul_(factor).sum((1, 2), keepdim=True)
     energy = gram.diagonal(dim1=1, dim2=2).sum(1).view_as(square).clamp_(min=1.0)  # unless it is zero
     factor.mul_(_multiple(energy, overlap, square, project))
     if share != 1.0:
@@ -152,14 +166,14 @@ def _polynomial(gram: Tensor, half: bool = False) -> Tensor:
     """
     a, b, c = COEFFICIENTS
     # All these matrices are polynomials in the Gram matrix, so their products are symmetric.
-    product = _symmetric_product if half else torch.bmm
+    product = _symmetric_product if half else matmul
     current = gram
     factor = None
     for k in range(ITERATIONS):
         if half:
             step = product(current, current).mul_(c).add_(current, alpha=b)
         else:
-            step = torch.baddbmm(current, current, current, beta=b, alpha=c)
+            step = add_matmul(current.clone(), current, current, beta=b, alpha=c)
         step.diagonal(dim1=1, dim2=2).add_(a)
         factor = step if factor is None else product(factor, step)
         if k < ITERATIONS - 1:
@@ -180,6 +194,6 @@ def _multiply(tall: Tensor, factor: Tensor) -> None:
     """Compute ``tall @ factor`` in place, and keep the zeros of pruned weights."""
     for rows in torch.split(tall, max(1, _TILE // len(factor))):
         # The product gets the memory layout of the rows.
-        product = rows @ factor if rows.stride(1) == 1 else (factor.T @ rows.T).T
+        product = matmul(rows, factor) if rows.stride(1) == 1 else matmul(factor.T, rows.T).T
         # The rows first become a mask of their non-zero elements, which needs no further memory.
         rows.sign_().abs_().mul_(product)

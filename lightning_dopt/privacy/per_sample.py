@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
 from torchmetrics import Metric
 
+from lightning_dopt._utils.products import matmul
 from lightning_dopt._utils.tensors import leaves, map_tensors, wide
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
 from lightning_dopt.errors import RefusalError
@@ -174,7 +175,7 @@ def _add_clipped(total: Named, rows: Named, max_norm: float, scale: float) -> No
     factor = torch.where(norm.isfinite(), factor * scale, 0.0)
     for name, g in rows.items():
         finite = g.to(total[name].dtype).nan_to_num(0.0, 0.0, 0.0)
-        total[name] += torch.tensordot(factor.to(finite.dtype), finite, 1)
+        total[name] += matmul(factor.to(finite.dtype)[None], finite.reshape(len(g), -1)).view(g.shape[1:])
 
 
 # ---------------------------------------------------------------------- batches

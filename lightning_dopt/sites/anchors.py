@@ -19,6 +19,7 @@ from lightning_dopt._utils.tensors import map_tensors
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.engine import own_steps, staging
 from lightning_dopt.engine.side_stream import has_streams
+from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.optimizers import clear_momentum
 from lightning_dopt.plan import Sync
 from lightning_dopt_command.store.client import DamagedError
@@ -201,15 +202,22 @@ class Anchor:
         """Shape the change of a tensor on the training device, or on the CPU if the device has no room."""
         outer = self._optimizer  # its options stay in memory when its state is offloaded
         fragment = self.fragment
-        # After own steps a change is only scaled, which is not worth two copies.
-        is_only_scaled = own_steps.is_due(sync, fragment.sender, 1, leaves=True)
-        if change.is_cpu and has_streams(fragment.device) and not is_only_scaled:
+        if change.is_cpu and has_streams(fragment.device) and not self._is_only_scaled(name, change, sync):
             with suppress(torch.cuda.OutOfMemoryError):
                 on_device = staging.to(change, fragment.device)
                 sync.shape({name: on_device}, fragment.sender, outer)
                 return staging.copy(change, on_device)
         sync.shape({name: change}, fragment.sender, outer)
         return change
+
+    def _is_only_scaled(self, name: str, change: Tensor, sync: Sync) -> bool:
+        """Return whether shaping multiplies no matrices, so that it is not worth two copies and the device's memory."""
+        sender = self.fragment.sender
+        if not sync.isotropic or change.dim() < 2 or name in sender.masked:
+            return True
+        if isinstance(sync.outer, BoundedNesterov) and (sender.role(name) == "table" or sender.inner == "muon"):
+            return True
+        return own_steps.is_due(sync, sender, 1, leaves=True)
 
     def clear_feedback(self) -> None:
         """Clear error feedback, after the change that it belongs to was left out."""

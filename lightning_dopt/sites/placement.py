@@ -1,22 +1,13 @@
-"""Whether a site can keep its anchors on the device that trains. The shared model must have the bits of the other sites."""
+"""Whether a site can keep its anchors on the device that trains."""
 
 from __future__ import annotations
 
-import torch
-from torch import Tensor
-
+from lightning_dopt._utils.part import Part
+from lightning_dopt._utils.tensors import leaves
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.engine import own_steps
-from lightning_dopt_command.store.log import Offer
 
-from . import anchors
-from .fragments import FlatFragment
 from .layout import Layout
-
-_SHAPES = {"matrix": (96, 160), "vector": (37,)}
-"""Of a trial. The odd length reaches the last elements, for which a CPU has other instructions."""
-_ROUNDS = 3
-_SITES = 3
 
 
 def state_bytes(layout: Layout) -> int:
@@ -31,41 +22,21 @@ def state_bytes(layout: Layout) -> int:
     return total + 3 * max(fragment.numel * fragment.dtype.itemsize for fragment in fragments)
 
 
-def gives_bits_of_host(layout: Layout, device: torch.device) -> bool:
-    """Try whether a device decodes messages and takes outer steps exactly as the host does."""
-    for fragment in layout.fragments:
-        if fragment.buffers:
+def why_on_host(layout: Layout) -> str:
+    """Return why a plan keeps its state on the host of any device; nothing if it need not."""
+    for sync in layout.plan:
+        # Decompositions amplify the rounding of a device beyond what the records tolerate.
+        if sync.outer is not None and not sync.outer.sharded:
+            return "the outer step works on whole matrices"
+        if _has_custom_part([sync.codec, sync.outer, sync.combine]):
+            return "a custom component may need the CPU"
+    return ""
+
+
+def _has_custom_part(values: object) -> bool:
+    for part in leaves(values):
+        if not isinstance(part, Part):
             continue
-        # The kernels for products of matrices depend on their size, so a small trial says nothing about them.
-        if fragment.sync.outer is not None and not fragment.sync.outer.sharded:
-            return False
-        try:
-            if not torch.equal(_after_trial(fragment, device), _after_trial(fragment, torch.device("cpu"))):
-                return False
-        except (RuntimeError, TypeError):  # a component that runs only on a CPU
-            return False
-    return True
-
-
-def _after_trial(model: FlatFragment, device: torch.device) -> Tensor:
-    """Return a small anchor after some rounds with all kinds of messages, which are encoded on the host."""
-    fragment = FlatFragment(model.sync, _SHAPES, model.dtype, model.seed)
-    fragment.slot = model.slot
-    fragment.mean_codec = model.mean_codec
-    fragment.cut(0, None)
-    generator = torch.Generator().manual_seed(0)
-
-    def drawn(count: int) -> Tensor:
-        return torch.randn(count, generator=generator, dtype=fragment.dtype, device="cpu")
-
-    anchor = anchors.Anchor(fragment, drawn(fragment.numel).to(device), sends=False)
-    for step in range(1, _ROUNDS + 1):
-        direction = torch.zeros_like(anchor.values)
-        for piece in fragment.pieces:
-            part = direction[piece.start : piece.stop]
-            offers = [Offer("0-0", "", step, weight=1 / _SITES, signs=bool(site % 2)) for site in range(_SITES)]
-            messages = [piece.of(offer).encode(drawn(piece.numel), step, 0) for offer in offers]
-            anchors.combine(piece, list(zip(offers, messages, strict=True)), part)
-            piece.decode_add(piece.encode(drawn(piece.numel), step, 0, mean=True), step, part, 1.0, mean=True)
-        anchor.step(direction, is_tail=False, written=False, replicas=_SITES)
-    return anchor.values.cpu()
+        if not type(part).__module__.startswith("lightning_dopt.") or _has_custom_part(part.arguments()):
+            return True
+    return False

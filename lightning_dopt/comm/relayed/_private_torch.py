@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.distributed import distributed_c10d
 
+from lightning_dopt.comm import groups
 from lightning_dopt.comm.relayed import encoding
 from lightning_dopt.errors import RefusalError
 
@@ -65,7 +66,8 @@ def around_new_groups(
     """Let ``choose`` give each new group its timeout and backend, from its ranks and the wanted ones. ``connected`` gets it."""
 
     def new_group(ranks: Any = None, timeout: Any = None, backend: Any = None, *args: Any, **options: Any) -> Any:
-        group = _new_group(ranks, *choose(ranks, timeout, backend), *args, **options)
+        timeout, backend = choose(ranks, timeout, backend)
+        group = _new_group(ranks, timeout, backend, *args, **options | groups.binding(backend))
         connected(group)
         return group
 

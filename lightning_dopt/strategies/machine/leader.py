@@ -18,6 +18,7 @@ from torch import Tensor
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm import outside, plain
 from lightning_dopt.comm.mesh import Mesh
+from lightning_dopt.compress._precision import full_precision
 from lightning_dopt.engine.side_stream import SideStream, has_streams
 from lightning_dopt.errors import Refusal, as_refusal
 from lightning_dopt.sites.background import EventLoopThread
@@ -57,9 +58,11 @@ class Leader:
         self._group = self._mesh.group("rank", "gloo", "site") if dist.get_world_size() > 1 else None
         self._signaled_at: float | None = None
         self._side: SideStream | None = None
+        self._device = torch.device("cpu")
 
     def use_device(self, device: torch.device) -> None:
         """Give the protocol a stream on the device that trains, before it touches any tensor."""
+        self._device = device
         if self.background is not None and has_streams(device):
             self._side = SideStream(device)
             self.background.prepare_threads(self._side.adopt_thread)
@@ -119,7 +122,8 @@ class Leader:
         if self._side is not None:
             self._side.follow()
         try:
-            result, error = self.background.run(outcome(), self._idle, self._every)
+            with full_precision(self._device):
+                result, error = self.background.run(outcome(), self._idle, self._every)
         finally:
             if self._side is not None:
                 self._side.join()

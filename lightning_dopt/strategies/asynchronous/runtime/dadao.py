@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
+from lightning_dopt._utils.products import matmul
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.rates import rates
@@ -98,7 +99,7 @@ class Dadao(PairRule):
             return
         xt, duals = _more(state)
         step = torch.linalg.matrix_exp(self.flow() * (time - state.time)).to(duals)
-        moved = step @ torch.stack([state.x, xt, *duals])
+        moved = matmul(step, torch.stack([state.x, xt, *duals]))
         state.x.copy_(moved[X])
         xt.copy_(moved[XT])
         duals.copy_(moved[Y:])

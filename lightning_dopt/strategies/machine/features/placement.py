@@ -57,6 +57,4 @@ class StatePlacement(Feature):
                 return "an earlier start has run out of memory"
             if not fits(nbytes, memory):
                 return f"training takes {as_bytes(memory.peak)} of {as_bytes(memory.capacity)} on {device}"
-        if not placement.gives_bits_of_host(site.layout, device):
-            return f"{device} may round the outer step differently from a CPU"
-        return ""
+        return placement.why_on_host(site.layout)

@@ -221,12 +221,13 @@ class SelfCheck(Feature):
     def finished(self) -> None:
         """Note the run's last weights. Collective."""
         tensors = self.rounds.tensors
-        trained = {
-            *tensors.first_trained,
-            *(name for name, each in tensors.named_parameters().items() if each.requires_grad),
-        }
         entries = tensors.named.state(self.rounds.loop.module)
-        self._of_the_run = {name: _described(value, self._key) for name, value in entries.items() if name in trained}
+        parameters = tensors.named_parameters()
+        # By identity, since a tied weight has further names in the state dict.
+        trained = {id(parameters[name]) for name in tensors.parameters}
+        for name, value in entries.items():
+            if name in tensors.parameters or id(value) in trained:
+                self._of_the_run[name] = _described(value, self._key)
 
     @override
     def after_last_hooks(self, all_have_written: bool) -> None:
