@@ -27,7 +27,10 @@ class Lines:
     """
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
-        self._lines = [line for tensor in tensors for line in _lines(distinct(real(tensor.detach())))]
+        by_tensor = [_lines(distinct(real(tensor.detach()))) for tensor in tensors]
+        self.lengths = [sum(line.numel() for line in lines) for lines in by_tensor]
+        """The elements that each tensor has in the sample."""
+        self._lines = [line for lines in by_tensor for line in lines]
         if not self._lines:
             # All shards of this rank are empty.
             self._lines = [real(tensors[0].detach()).new_zeros(1)]

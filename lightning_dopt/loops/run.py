@@ -127,7 +127,9 @@ class Run(RunState):
         self._check_optimizers(self._among_ranks, optimizers)
 
         self._connect()
-        super().__init__(LoopDriver(self.loop, self._make_engine), model)
+        super().__init__(
+            LoopDriver(self.loop, self._make_engine, plan=None if self.at_site else self._among_ranks), model
+        )
         self._mean = self._make_mean_model()
         self.consensus = self._mean.make_consensus()
         self._initial_hashes = equal.digests(self.loop.module.parameters())
@@ -216,7 +218,7 @@ class Run(RunState):
         world.diagnose = self.watch.diagnose
         run_store = stop_step.store_of_run()
         self._calls = calls.CallMonitor(run_store, self.watch)
-        self._agreement = Agreement(self, self._calls)
+        self._agreement = Agreement(self, self._calls, self._reconnect)
         self._signal = signals.StopStep(run_store, world.rank, world.size, self.timeout)
         self._hooks.callback(self._signal.close)
         self.watch.on_poll = self._poll
@@ -332,6 +334,7 @@ class Run(RunState):
         if any(self.gather(has_changed).values()):
             # Buffers are not shared, since they may have seen a batch already.
             equal.share(parameters, 0)
+            self.driver.watch_again()
             self._reconnect()
 
     @override
@@ -353,7 +356,8 @@ class Run(RunState):
         self.driver.after_step()
         self.loop.step += 1
         follows_writes = self.driver.writes.can_restart and self.world_size > 1
-        if follows_writes and rounds_before != [runner.rounds for runner in engine.runners]:
+        has_sent = rounds_before != [runner.rounds for runner in engine.runners]
+        if (follows_writes and has_sent) or self._agreement.is_due_for_unstepped:
             self._agreement.after_round()
 
     # ------------------------------------------------------------------ the mean model
@@ -494,6 +498,8 @@ class Run(RunState):
             within = machines.within_as_begun(state["engine"]["plan"], _slow_link_within, self.world_size)
             if within is not None and self._set_within(within):
                 self._reconnect()
+        if self.driver.resume_leaving_out(state.get("unstepped", ())):
+            self._reconnect()
         saving.load_replica_state(self, state)
         self._mean.result_step = self.step if state.get("is_result") else None
         self._started = True

@@ -76,6 +76,7 @@ def replica_state(run: RunState) -> State:
     return {
         **weights_and_optimizers(run),
         "engine": run.engine.state_dict(),
+        "unstepped": run.driver.left_out,
         "scaler": scaler_state,
         "rng": rng.rng_state(),
         "step": run.step,
@@ -94,6 +95,7 @@ def load_replica_state(run: RunState, state: State) -> None:
         run.driver.scaler.load_state_dict(state["scaler"])
     rng.set_rng_state(state["rng"])
     run.driver.writes.begin_again()
+    run.driver.unstepped.remember()
     run.loop.step = state.get("step", run.engine.step)
 
 

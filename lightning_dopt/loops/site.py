@@ -233,6 +233,7 @@ class SiteRun(Run):
     def _before_forward(self, args: Any, options: Any) -> None:
         self._begin_training()
         if not self._mean.is_shown:
+            self.rounds.unstepped.weights.compare()
             self._forward_samples += length_of([*args, options]) or 1
             self._same_batches.before_forward([*args, options])
 

@@ -4,6 +4,7 @@ A site that unfreezes weights uploads their values, and then asks in its offers 
 all sites new fragments with these values as anchors. Until then each site trains them by itself, and loses none of those steps.
 
 Weights that are frozen later keep their anchors. Offers name them, and the outer step skips those that all offers name.
+Offers also name the weights that have had no gradient, so that a site learns whether another one trains them.
 """
 
 from __future__ import annotations
@@ -44,6 +45,10 @@ class Freezing:
         self.member = history.member
         self.frozen: Mapping[str, torch.dtype] = {}
         """The types of the weights that have anchors, and are frozen now."""
+        self.idle: Mapping[str, torch.dtype] = {}
+        """The same for those that have had no gradient on this site."""
+        self.trained_elsewhere: set[str] = set()
+        """The idle weights that another site has moved."""
         self._unfrozen: dict[str, Tensor] = {}
         """The values of the weights that wait for anchors."""
         self._upload: asyncio.Future[None] | None = None
@@ -109,6 +114,9 @@ class Freezing:
     def compare(self, still: Collection[int], record: Record, fragments: Sequence[FlatFragment]) -> None:
         """Warn once if other sites keep training a weight that this one has offered as ``still``."""
         names = added.names_at(set(still).difference(record.still), fragments)
+        if record.counted:
+            self.trained_elsewhere |= self.idle.keys() & names
+        names = [name for name in names if name in self.frozen]
         if not names or not record.counted:
             self._disagreements.pop(fragments[0], None)
             return
@@ -121,15 +129,16 @@ class Freezing:
             )
 
     def still(self, live: Mapping[FlatFragment, Tensor], anchors: Mapping[FlatFragment, Anchor]) -> tuple[int, ...]:
-        """Return the positions, among the tensors of a round, of the frozen ones with no change left to send."""
+        """Return the positions, among the tensors of a round, of the frozen and idle ones with no change left to send."""
         fields = [(fragment, field) for fragment in live for field in fragment.fields]
+        types = {**self.frozen, **self.idle}
         positions = []
         for position, (fragment, field) in enumerate(fields):
-            if field.name not in self.frozen:
+            if field.name not in types:
                 continue
             anchor = field.of(anchors[fragment].values)
             # A GAN's weights may be frozen between its steps, and have changed all the same.
-            if _is_unchanged(field.of(live[fragment]), anchor, self.frozen[field.name]):
+            if _is_unchanged(field.of(live[fragment]), anchor, types[field.name]):
                 positions.append(position)
         return tuple(positions)
 

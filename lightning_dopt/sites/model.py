@@ -124,7 +124,7 @@ async def model_in(
     if "untrained" in model:
         changed = (await states.newest(client, math.inf if step is None else head.step)).tensors
         assigned = changed.keys() & {name for fragment in anchors if fragment.buffers for name in fragment.names}
-        trained |= {name: changed[name] for name in assigned}
+        trained |= {name: changed[name] for name in assigned} | states.unstepped_in(changed)
         result = await states.result_at(client, head.step)
         trained |= {name: values for name, values in result.items() if name in trained}
         changed |= result

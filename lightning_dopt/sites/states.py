@@ -27,6 +27,13 @@ EPOCH = ".epoch"
 """The entry of a state with the epoch in which it was read. No tensor of a module has such a name."""
 TRIES = 3
 """Downloads of the newest state: newer ones may replace it meanwhile."""
+UNSTEPPED = "unstepped:"
+"""Precedes the name of a weight that has an anchor, although the script sets it and no optimizer steps it."""
+
+
+def unstepped_in(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the weights of a state that take the place of their anchors, by their own names."""
+    return {name.removeprefix(UNSTEPPED): values for name, values in tensors.items() if name.startswith(UNSTEPPED)}
 
 
 class State(NamedTuple):

@@ -45,7 +45,10 @@ class UntrainedTensors(Protocol):
     """Hashes of those in the module, before the site has joined."""
     optional: Collection[str]
     """Buffers that are not a part of the saved model, such as caches."""
-    nbytes: int
+
+    @property
+    def nbytes(self) -> int:
+        """The size of all that may change."""
 
     def peek(self, name: str) -> Tensor | None:
         """Return a frozen weight in any thread, unless that needs other ranks."""
@@ -245,7 +248,8 @@ class Untrained(SiteFeature):
         changed = await self.tensors.changed(without=self._trained.union(site.rounds.freezing.waiting))
         blob = await states.blob_of(site.client, changed, self.epoch if site.member.rules.dates_states else None)
         self._rest(began)
-        if changed and blob.digest != self._stored_hash:
+        # An empty state replaces one with weights that are trained again.
+        if (changed or self._stored_hash) and blob.digest != self._stored_hash:
             self._stored_hash = blob.digest
             self._upload = self.site.tasks.spawn(self._store(step, blob, began))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import torch.distributed as dist
@@ -12,12 +12,15 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_dopt._utils import later
+from lightning_dopt._utils.names import plain_name
+from lightning_dopt.comm import plain
 from lightning_dopt.comm.reminder import say
 from lightning_dopt.comm.world import World
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.masked_gradients import EVERY
 from lightning_dopt.engine.padding import PaddingRows
 from lightning_dopt.engine.placement import Offload
+from lightning_dopt.engine.unstepped import UnsteppedWeights, has_been_stepped, without_optimizer
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import pinned_parameters
 from lightning_dopt.lightning import LightningModule, _private, rank_zero_info
@@ -28,7 +31,7 @@ from lightning_dopt.processes.speeds import Speeds
 from lightning_dopt.strategies.base import checks
 from lightning_dopt.strategies.base.loop import Loop, TrainerLoop
 from lightning_dopt.strategies.base.meter import Meter
-from lightning_dopt.strategies.base.optimizers import OptimizerIndex
+from lightning_dopt.strategies.base.optimizers import OptimizerIndex, parameters_of
 from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.base.two_passes import check_two_passes, first_pass, second_pass
 from lightning_dopt.strategies.base.weight_copies import CopiesOfWeights
@@ -50,6 +53,8 @@ class LoopDriver:
         watches: Whether gradient syncs may start during the backward pass that the closure runs. With ``False`` they start
             after the closure, or from a call of :meth:`watch_gradients` on.
         on_write: See :class:`WrittenWeights`.
+        plan: The plan of the engines, if it shall leave out the weights that nothing steps. All ranks must then call
+            :meth:`follow_trained` when one of them asks for that.
 
     Raises:
         ValueError: optimizers that no plan can work with.
@@ -66,6 +71,7 @@ class LoopDriver:
         step_seconds: float | None = None,
         watches: bool = True,
         on_write: OnWrite = "agree",
+        plan: Plan | None = None,
     ) -> None:
         self.loop = loop
         self.module = loop.module
@@ -77,6 +83,8 @@ class LoopDriver:
         self._stepping: int | None = None
         """The index of the optimizer that steps next, until its gradients are synchronized."""
         self._has_warned_of_silence = False
+        self._plan = plan
+        self.unstepped = self._watch_steps(plan)
         self._connect()
         self.meter = Meter(None, self.engine.world, step_seconds)
         self.speeds: Speeds | None = None
@@ -92,9 +100,24 @@ class LoopDriver:
         size = self.engine.world.size
         return dist.is_initialized() and size == dist.get_world_size() and rendezvous.apart(size)
 
+    def _watch_steps(self, plan: Plan | None) -> UnsteppedWeights:
+        if plan is None:
+            return UnsteppedWeights(dict, list, Plan())
+        module = self.module
+        loop = self.loop
+
+        def parameters() -> dict[str, nn.Parameter]:
+            return {name: p for name, p in module.named_parameters() if not nn.parameter.is_lazy(p)}
+
+        left_out = set()
+        # Mean gradients move no weight, and an update by hand needs them from its first step on, as under DDP.
+        if plan.corrections or any(sync.what.slot == "parameters" for sync in plan):
+            left_out = without_optimizer(parameters(), loop.optimizers, plan)
+        return UnsteppedWeights(parameters, lambda: loop.optimizers, plan, left_out)
+
     def _connect(self) -> None:
         inner = self.loop.optimizers
-        self.index: OptimizerIndex = OptimizerIndex(self.module, inner, self._clock)
+        self.index: OptimizerIndex = OptimizerIndex(self.module, inner, self._clock, self.unstepped.left_out)
         self.engine: Engine = self._make(self.index)
         self.engine.shares_start = False  # the strategy shares the first weights, with the buffers
         self.padding = PaddingRows(self.module, self.engine)
@@ -102,6 +125,9 @@ class LoopDriver:
         self._has_communicated = False
         self.copies = CopiesOfWeights(inner)
         self.writes: WrittenWeights = WrittenWeights(self.engine, self.index, self._on_write, self._watches)
+        # Only a plan that remembers weights is disturbed by a copy into some of them.
+        self.unstepped.watches_sent = self.writes.can_restart and self.writes.plan_acts_last
+        self.unstepped.leave_out(self.unstepped.left_out.difference(self.index.trainable))
         self.idle: bool = self.engine.half.idle and self.engine.world.clock is None
         """Whether there is nothing to do between the backward pass and the optimizer's update."""
 
@@ -109,6 +135,58 @@ class LoopDriver:
         """Replace the engine by one for the module's present weights and trainable parameters."""
         self.close_engine()
         self._connect()
+
+    def watch_again(self) -> None:
+        """Before the first step, forget which weights are left out, since hooks have changed the module."""
+        self.unstepped.close()
+        self.unstepped = self._watch_steps(self._plan)
+
+    def resume_leaving_out(self, names: Collection[str]) -> bool:
+        """Leave out the weights that a checkpoint names. Return whether that needs a new engine."""
+        before = self.unstepped.left_out
+        self.unstepped.leave_out(name for name, _ in self.module.named_parameters() if plain_name(name) in names)
+        return self.unstepped.left_out != before
+
+    @property
+    def left_out(self) -> list[str]:
+        """The names for :meth:`resume_leaving_out`."""
+        return sorted(map(plain_name, self.unstepped.left_out))
+
+    def follow_trained(self, reconnect: Callable[[], None]) -> bool:
+        """Continue the plan with the parameters that are trained now, and return whether these are others. Collective.
+
+        Args:
+            reconnect: Calls :meth:`reconnect`, and renews what depends on the engine.
+
+        Raises:
+            ValueError: ranks train different parameters.
+        """
+        self.unstepped.decide(plain.all_gather(self.unstepped.report()))
+        every = self.module.named_parameters()
+        ids = {name: id(p) for name, p in every if p.requires_grad and name not in self.unstepped.left_out}
+        checks.refuse_unequal_names(list(ids))
+        old_ids = {name: id(p) for name, p in self.index.trainable.items()}
+        if all(plain.all_gather(ids == old_ids)):
+            return False
+        old = self.engine
+        # This waits for messages in flight, which the new engine would not know.
+        old.run(old.restart())
+
+        reconnect()
+        engine = self.engine
+        added = [name for name, p in engine.parameters.items() if old_ids.get(name) != id(p)]
+        engine.load_schedules(old.schedules())
+        engine.run(engine.restart())
+        # Each rank may have initialized new layers with other random numbers.
+        engine.run(engine.average(added))
+        self.unstepped.remember()
+
+        if added:
+            change = f"{len(added)} parameters are new, such as {added[0]!r}"
+        else:
+            change = f"some are no longer trained, such as {min(old_ids.keys() - ids, default='')!r}"
+        rank_zero_info(f"step {engine.step}: the plan follows {len(ids)} parameters from now on; {change}")
+        return True
 
     # ------------------------------------------------------------------ checks
 
@@ -119,8 +197,13 @@ class LoopDriver:
             ValueError: an optimizer has such a parameter; the replicas would train it apart.
         """
         known = {id(p) for p in self.index.trainable.values()}
-        groups = (group for optimizer in self.index.optimizers for group in optimizer.param_groups)
-        if any(p.requires_grad and id(p) not in known for group in groups for p in group["params"]):
+        optimizers = self.index.optimizers
+        new = [(p, each) for each in optimizers for p in parameters_of(each) if p.requires_grad and id(p) not in known]
+        if new and (left_out := self.unstepped.left_out):
+            # The optimizer also keeps the tensors of a copy that the user's code has replaced.
+            names = {id(p): name for name, p in self.module.named_parameters()}
+            new = [(p, each) for p, each in new if names.get(id(p)) not in left_out and has_been_stepped(p, each)]
+        if new:
             raise RefusalError(
                 f"{owner}: other parameters are trainable than at the start, and the plan would not synchronize them; train "
                 "each phase in a fit of its own"
@@ -221,6 +304,7 @@ class LoopDriver:
         if engine.can_skip_step_hooks:
             engine.count()
             return
+        self.unstepped.compare()
         if engine.communicates():
             # The round would otherwise undo what the user's code has written.
             self.writes.protect()
@@ -231,6 +315,7 @@ class LoopDriver:
         else:
             engine.run(engine.after_step())
         self.writes.synced()
+        self.unstepped.remember()
         self._report_adaptations()
 
     def _report_adaptations(self) -> None:
@@ -285,6 +370,7 @@ class LoopDriver:
 
     def close(self) -> None:
         """Release the engine, also after an error. Not collective."""
+        self.unstepped.close()
         self.close_engine()
 
     def close_engine(self) -> None:
@@ -313,10 +399,11 @@ class PlanDriver(LoopDriver):
         step_seconds: float | None = None,
         watches: bool = True,
         on_write: OnWrite = "agree",
+        plan: Plan | None = None,
     ) -> None:
         self.trainer = trainer
         self.automatic = trainer.lightning_module.automatic_optimization
-        super().__init__(TrainerLoop(trainer), make, clock, step_seconds, watches, on_write)
+        super().__init__(TrainerLoop(trainer), make, clock, step_seconds, watches, on_write, plan)
         self.meter.trainer = trainer
 
     @override

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 
 from lightning_dopt.engine.inner import state_tensor
+from lightning_dopt.engine.unstepped import has_been_stepped
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 
@@ -20,12 +23,15 @@ class OptimizerIndex:
         module: The module.
         optimizers: Its optimizers, in order.
         clock: Index of the optimizer that defines the step count.
+        left_out: Names of parameters that do not count as trainable; see :mod:`lightning_dopt.engine.unstepped`.
 
     Raises:
         ValueError: no optimizer with that index, nothing to train, or optimizers that cannot work here.
     """
 
-    def __init__(self, module: nn.Module, optimizers: list[Optimizer], clock: int) -> None:
+    def __init__(
+        self, module: nn.Module, optimizers: list[Optimizer], clock: int, left_out: Collection[str] = ()
+    ) -> None:
         self.trainable: dict[str, Tensor] = {n: p for n, p in module.named_parameters() if p.requires_grad}
         self.optimizers = optimizers
         self.clock = clock
@@ -37,7 +43,8 @@ class OptimizerIndex:
             raise RefusalError(
                 "LBFGS evaluates the loss a different number of times on each rank; use another optimizer"
             )
-        self._replace_stale()
+        if not self._replace_stale():
+            self.trainable = {name: p for name, p in self.trainable.items() if name not in left_out}
         # Groups are kept by index, because restoring an optimizer replaces the groups themselves.
         self._places: dict[int, tuple[Optimizer, int]] = {}
         for optimizer in optimizers:
@@ -50,10 +57,14 @@ class OptimizerIndex:
             self.groups.append([names[id(p)] for p in parameters_of(optimizer) if id(p) in names])
         self._check_disjoint()
 
-    def _replace_stale(self) -> None:
+    def _replace_stale(self) -> bool:
+        """Give an optimizer with replaced layers all trainable parameters, and return whether one needed that."""
         present = {id(p) for p in self.trainable.values()}
         for optimizer in self.optimizers:
             stale = [p for p in parameters_of(optimizer) if p.requires_grad and id(p) not in present]
+            if stale and any(has_been_stepped(p, optimizer) for p in parameters_of(optimizer)):
+                # The others are a copy of the network, such as a baseline, that only `self.parameters()` has put there.
+                stale = [p for p in stale if has_been_stepped(p, optimizer)]
             if not stale:
                 continue
             if len(self.optimizers) > 1 or len(optimizer.param_groups) > 1 or optimizer.state:
@@ -66,6 +77,8 @@ class OptimizerIndex:
                 f"{len(self.trainable)} trainable parameters of the module"
             )
             optimizer.param_groups[0]["params"] = list(self.trainable.values())
+            return True
+        return False
 
     def _check_disjoint(self) -> None:
         seen: set[str] = set()

@@ -55,8 +55,9 @@ class WrittenWeights(Writes):
         self.active = on_write == "note" or remembers or self._obstacle is not None
         """Whether the weights are watched."""
         syncs_after_update = all(runner.sync.apply.order == "atc" for runner in engine.runners)
-        plan_acts_last = syncs_after_update and not engine.corrections
-        self._compares_after_backward = whole_steps and plan_acts_last and all(map(updates_last, index.optimizers))
+        self.plan_acts_last = syncs_after_update and not engine.corrections
+        """Whether the plan changes the weights only after the optimizer's update."""
+        self._compares_after_backward = whole_steps and self.plan_acts_last and all(map(updates_last, index.optimizers))
         """Whether only the user's code can change the weights before the optimizer's update."""
         self._in_step = False
         self._told = False

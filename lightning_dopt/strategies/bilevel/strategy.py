@@ -69,6 +69,7 @@ class BilevelStrategy(ReplicaStrategy):
     """
 
     divides_loss = True
+    _steps_by_backward = False
     plan: BilevelPlan
 
     def __init__(

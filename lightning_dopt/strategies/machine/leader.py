@@ -94,11 +94,11 @@ class Leader:
         outside.count_all_reduce(values.nbytes, self._group)
         return list(values.tolist())
 
-    def gather(self, tensor: Tensor) -> list[Tensor]:
-        """Return a tensor in CPU memory of each rank. Collective."""
+    def gather(self, value: T) -> list[T]:
+        """Return plain data or a tensor in CPU memory of each rank. Collective."""
         if self._group is None:
-            return [tensor]
-        return plain.all_gather(tensor, self._group)
+            return [value]
+        return plain.all_gather(value, self._group)
 
     def run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine on rank 0, and return its result, which is plain data, on all ranks. Collective.

@@ -43,12 +43,12 @@ from lightning_dopt.strategies.machine.frozen import FrozenWeights
 from lightning_dopt.strategies.machine.identity import DataNames
 from lightning_dopt.strategies.machine.leader import Leader
 from lightning_dopt.strategies.machine.loaders import SiteLoaders
-from lightning_dopt.strategies.machine.names import TensorNames
 from lightning_dopt.strategies.machine.position import SiteLoop
 from lightning_dopt.strategies.machine.rates import scheduled_share
 from lightning_dopt.strategies.machine.start import JoinedRun, SiteStart
 from lightning_dopt.strategies.machine.tensors import SiteTensors
 from lightning_dopt.strategies.machine.traits import attach_traits
+from lightning_dopt.strategies.machine.unstepped import SiteUnstepped
 from lightning_dopt.strategies.machine.validation import ValidationChoice
 from lightning_dopt.strategies.machine.writes import SiteWrites
 from lightning_dopt_command.store.stores import Store, open_store
@@ -104,6 +104,7 @@ class SiteRounds:
     tensors: SiteTensors
     frozen: FrozenWeights
     assigned: AssignedBuffers
+    unstepped: SiteUnstepped
     writes: SiteWrites
     traits: ReplicaTraits
     account: StoreAccount
@@ -203,9 +204,10 @@ class SiteRounds:
         loop = self.loop
         leader = self.leader
         self.account = StoreAccount(ledger)
-        named = TensorNames(self.rules.has_plain_names)
-        self.tensors = leader.tensors = tensors = site_tensors(loop, named, saved or {})
+        self.tensors = leader.tensors = tensors = site_tensors(self, saved or {})
         self.assigned = AssignedBuffers(leader, (saved or {}).get("assigned", ()))
+        self.unstepped = SiteUnstepped(self, (saved or {}).get("unstepped", ()))
+        self._closing.callback(self.unstepped.weights.close)
         layout = Layout(self.plan, tensors.parameters, tensors.buffers, tensors.dtype)
         device = next(iter(self._trained().values())).device
         leader.use_device(device)
@@ -216,7 +218,7 @@ class SiteRounds:
         self.frozen = start.frozen
         self._rates = start.rates
         self._validation.takes_own = (saved or {}).get("validates_own", False)
-        self.run(lambda: start.restore_live(self.assigned))
+        self.run(lambda: start.restore_live(self.unstepped))
         self.writes = SiteWrites(self._trained().values())
         self.traits = attach_traits(layout, loop, self._trained(), self.rules)
         self._closing.callback(lambda: self.traits.close())
@@ -224,7 +226,7 @@ class SiteRounds:
             self.features.append(kind(self, saved or {}))
         if leader.leads:
             halves = [feature.at_site for feature in self.features if feature.at_site is not None]
-            self.site = Site(self.entry, layout, self.assigned, end, estimate, halves)
+            self.site = Site(self.entry, layout, self.unstepped, end, estimate, halves)
 
         async def join() -> tuple[JoinedRun, _SyncState]:
             run = await start.join(self.site)
@@ -241,6 +243,7 @@ class SiteRounds:
             self._store_constants()
         start.seed(self._joined_run, self.loaders, reseed)
         self._follow(state)
+        self.unstepped.look()
         for feature in self.features:
             feature.joined()
 
@@ -249,6 +252,7 @@ class SiteRounds:
         with self._copies.following():
             result: T = self.run(make)
         self.writes.synced()
+        self.unstepped.weights.remember()
         return result
 
     def _trained(self) -> dict[str, Tensor]:
@@ -259,7 +263,7 @@ class SiteRounds:
         """Treat the weights that the run has added like those that it has begun with."""
         if not self.tensors.follow(added):
             return
-        self.writes.watch(self._trained().values())
+        self.writes.watch(self.unstepped.stepped())
         if self.leader.leads:
             self.traits.close()
             self.traits = attach_traits(self.site.layout, self.loop, self._trained(), self.rules)
@@ -304,6 +308,11 @@ class SiteRounds:
         if self.leader.leads and loss.numel() == 1:
             self._sums.loss = self._sums.loss + loss.detach().reshape(()).float() * factor
             self._sums.losses += 1
+
+    def before_forward(self) -> None:
+        """Look for weights that hooks have written since the last step."""
+        self.writes.compare()
+        self.unstepped.weights.compare()
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Look for weights that the forward pass has written, unless the optimizer may have changed some since."""
@@ -366,6 +375,7 @@ class SiteRounds:
                 self.clock.wait()
                 self._report_times()
             self.assigned.look()
+            self.unstepped.look()
             for feature in self.features:
                 feature.before_sync()
             self._report_work()
@@ -437,6 +447,7 @@ class SiteRounds:
     def anchors(self) -> dict[str, Tensor]:
         """Return the run's model on rank 0, which makes room for a copy of it. Collective."""
         self.assigned.look()
+        self.unstepped.look()
         if not self.leader.leads:
             return {}
         self.site.mode.make_room()
@@ -448,6 +459,7 @@ class SiteRounds:
         if not self.active or self.tensors.shown:
             return
         self.assigned.leave_steps()
+        self.unstepped.weights.before_validation()
         self._validation.begin(self.loop.step)
         if not self._validation.takes_own:
             self.show()
@@ -491,6 +503,7 @@ class SiteRounds:
         return {
             **state,
             "assigned": self.assigned.names,
+            "unstepped": self.unstepped.names,
             "run": self._joined_run["creator"],
             "number": self.loaders.number,
             "began": self.loaders.began,

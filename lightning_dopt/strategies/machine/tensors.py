@@ -99,6 +99,8 @@ class SiteTensors:
         self._shown_buffers: dict[str, int] = {}
         self.assigned: set[str] = set()
         """The buffers that :meth:`show` leaves as they are; see :mod:`.assigned`."""
+        self.unstepped: set[str] = set()
+        """The parameters that it leaves as they are; see :mod:`.unstepped`."""
         self.after_write: Callable[[Collection[str]], None] = lambda names: None
         self._values: Mapping[str, Tensor] = {}
         self.check_host(self.parameters)
@@ -257,7 +259,7 @@ class SiteTensors:
     def show(self, values: Mapping[str, Tensor]) -> None:
         """Put ``values`` of rank 0 into the module until :meth:`hide`. The site's own weights wait in CPU memory."""
         present = self.present()
-        names = [name for name in self.names if name not in self.assigned]
+        names = [name for name in self.names if name not in self.assigned and name not in self.unstepped]
         self._own = {name: local(present[name]).to("cpu", copy=True) for name in names}
         self.write(names, values)
         self._shown = self._digests()
@@ -289,7 +291,7 @@ class SiteTensors:
         """Return on rank 0 whether the parameters differ from the shown ones by more than rounding."""
         differs = False
         # The loop must not end early, since each read is collective and only rank 0 sees a difference.
-        for name in self.parameters:
+        for name in self._stepped():
             for now in self.read([name]).values():
                 if not same_but_for_rounding(now, self._values[name].to(now.device, now.dtype)):
                     differs = True
@@ -297,7 +299,10 @@ class SiteTensors:
 
     def _digests(self) -> list[int]:
         present = self.present()
-        return digests(local(present[name]) for name in self.parameters)
+        return digests(local(present[name]) for name in self._stepped())
+
+    def _stepped(self) -> list[str]:
+        return [name for name in self.parameters if name not in self.unstepped]
 
     def _digests_of_buffers(self) -> dict[str, int]:
         present = self.present()

@@ -79,7 +79,7 @@ class Agreement:
         cannot_wait = trainable_changed and engine.world.leave_out is None
         if requests is None or cannot_wait:
             return self._start(stop, Place.BATCH)
-        return self._start_on_request(stop, trainable_changed, requests)
+        return self._start_on_request(stop, trainable_changed or self._driver.unstepped.wants_decision(), requests)
 
     def between_syncs(self, stop: bool) -> bool:
         """Agree now, and return whether to stop. Other ranks do the same, or take part before their next sync."""
@@ -117,7 +117,7 @@ class Agreement:
         # With zeros for all other ranks, the maximum gathers the places.
         places = [0] * self._rank.world_size
         places[self._rank.global_rank] = place.at(self._driver.engine.step)
-        flags = [*places, stop, self.signal.requeues, self._changes.trainable_changed]
+        flags = [*places, stop, self.signal.requeues, self._changes.trained_changed]
         pending = self._flags.maximum(flags, self._driver.writes)
 
         def wait() -> bool:
@@ -138,9 +138,8 @@ class Agreement:
                 return wait_again()
 
             refuse_places(reached)
-            if trainable_changed:
-                self._changes.follow_trainable(self._driver)
-            elif any_written:
+            has_restarted = trainable_changed and self._changes.follow()
+            if any_written and not has_restarted:
                 self._driver.writes.restart()
             return bool(any_stops)
 

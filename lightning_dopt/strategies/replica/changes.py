@@ -7,8 +7,6 @@ from collections.abc import Callable
 from torch import nn
 
 from lightning_dopt.engine.equal import digests
-from lightning_dopt.lightning import rank_zero_info
-from lightning_dopt.strategies.base.checks import refuse_unequal_names
 from lightning_dopt.strategies.base.driver import PlanDriver
 
 
@@ -16,12 +14,13 @@ class Changes:
     """Detects changes of the module on this rank since its engine was created, and moves the plan to a new engine.
 
     Args:
-        module: The module.
+        driver: Has the module and its engine.
         reconnect: Replaces the driver's engine by one for the parameters that are trainable now, and calls :meth:`reset`.
     """
 
-    def __init__(self, module: nn.Module, reconnect: Callable[[], None]) -> None:
-        self.module = module
+    def __init__(self, driver: PlanDriver, reconnect: Callable[[], None]) -> None:
+        self._driver = driver
+        self.module = driver.module
         self._reconnect = reconnect
         self.reset()
 
@@ -41,33 +40,17 @@ class Changes:
     @property
     def trainable_changed(self) -> bool:
         """Whether other parameters are trainable."""
-        return _trainable(self.module) != self._trainable
+        return _trainable(self.module) != self._trainable or self._driver.unstepped.has_new_optimizer
 
-    def follow_trainable(self, driver: PlanDriver) -> None:
-        """Continue the plan with the parameters that are trainable now. Collective.
+    @property
+    def trained_changed(self) -> bool:
+        """Whether that is so, or this rank has seen that other weights are stepped. Other ranks may not have."""
+        return self.trainable_changed or self._driver.unstepped.wants_decision()
 
-        Raises:
-            ValueError: ranks train different parameters.
-        """
-        trainable = [name for name, p in self.module.named_parameters() if p.requires_grad]
-        refuse_unequal_names(trainable)
-        old = driver.engine
-        # This waits for messages in flight, which the new engine would not know.
-        old.run(old.restart())
-        old_ids = {name: id(p) for name, p in old.parameters.items()}
-
-        self._reconnect()
-        engine = driver.engine
-        added = [name for name, p in engine.parameters.items() if old_ids.get(name) != id(p)]
-        engine.load_schedules(old.schedules())
-        engine.run(engine.restart())
-        # Each rank may have initialized new layers with other random numbers.
-        engine.run(engine.average(added))
-
-        change = "some are no longer trained"
-        if added:
-            change = f"{len(added)} parameters are new, such as {added[0]!r}"
-        rank_zero_info(f"step {engine.step}: the plan follows {len(trainable)} parameters from now on; {change}")
+    def follow(self) -> bool:
+        """Continue the plan with the parameters that are trained now, and return whether these are others. Collective."""
+        self._trainable = _trainable(self.module)
+        return self._driver.follow_trained(self._reconnect)
 
 
 def _trainable(module: nn.Module) -> list[int]:

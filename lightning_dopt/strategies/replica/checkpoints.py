@@ -281,6 +281,7 @@ class ReplicaCheckpoints:
         return {
             "state_dict": self._state_dict(),
             "engine": engine.state_dict(),
+            "unstepped": strategy.left_out,
             "averages_buffers": engine.buffer_runner is not None,
             "pace": strategy.pacer.state_dict() if strategy.pacer is not None else None,
             "resume": self.resume.save_state(self._trainer),
@@ -371,6 +372,8 @@ class ReplicaCheckpoints:
         """
         state, self._restored = self._restored, None
         schedules, self._schedules = self._schedules, None
+        if state is not None:
+            self.strategy.resume_leaving_out(state.get("unstepped", ()))
         engine = self.strategy.engine
         if schedules is not None and engine is not None:
             engine.load_schedules(schedules)

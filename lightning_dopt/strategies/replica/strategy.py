@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from datetime import timedelta
 from typing import Any, Literal
 
@@ -119,6 +119,8 @@ class ReplicaStrategy(Collectives):
 
     consensus_class: type[ConsensusModel] = ConsensusModel
     _engine_class: type[Engine] = Engine
+    _steps_by_backward = True
+    """Whether the gradients of a backward pass show which weights are trained."""
     writes = True
     """Whether this rank takes part in writing checkpoints."""
     rescued: str | None = None
@@ -127,6 +129,8 @@ class ReplicaStrategy(Collectives):
     # setup() creates these for each fit.
     consensus: ConsensusModel | None = None
     pacer: Pacer | None = None
+    left_out: Sequence[str] = ()
+    """The weights that require a gradient, and that the plan leaves out since nothing steps them."""
     _changes: Changes | None = None
     _agreement: Agreement | None = None
     _evaluation: Evaluation | None = None
@@ -320,15 +324,23 @@ class ReplicaStrategy(Collectives):
         module = self.lightning_module
         assert module is not None
         if self.driver is None:
+            # Leaving weights out needs ranks that can agree to take them back.
+            plan = self.plan if self._on_write == "agree" and self._steps_by_backward else None
             self.driver = PlanDriver(
-                self._trainer, self._make_engine, self.clock_index, self.link_step_seconds, on_write=self._on_write
+                self._trainer,
+                self._make_engine,
+                self.clock_index,
+                self.link_step_seconds,
+                on_write=self._on_write,
+                plan=plan,
             )
-            self._changes = Changes(module, self._connect)
+            self._changes = Changes(self.driver, self._connect)
         else:
             assert self._changes is not None
             self.driver.reconnect()
             self._changes.reset()
         self.engine = self.driver.engine
+        self.left_out = self.driver.left_out
         self.consensus = self.consensus_class(self.engine, module)
         self.consensus.evaluate = self.evaluate
         self.consensus.is_last_step = self._is_last_step
@@ -381,15 +393,15 @@ class ReplicaStrategy(Collectives):
         assert self.driver is not None
         assert self._changes is not None
         self._begun = True
+        self.driver.unstepped.remember()
         if not self._on_any_rank(self._changes.anything_changed):
             return
         if not self._resumed:
             # A new run has no state to lose, so it simply starts from the changed module.
             self._share_start(self.driver.module)
+            self.driver.watch_again()
             self._connect()
-        elif self._on_any_rank(self._changes.trainable_changed):
-            self._changes.follow_trainable(self.driver)
-        else:
+        elif not self._changes.follow():
             self.driver.writes.restart()
 
     def _on_any_rank(self, value: bool) -> bool:
@@ -544,6 +556,13 @@ class ReplicaStrategy(Collectives):
         """Look for weights that the user's code has written, unless the module holds the consensus model."""
         if self.driver is not None and self.consensus is not None and not self.consensus.shown:
             self.driver.writes.compare()
+            if self._begun:
+                self.driver.unstepped.compare()
+
+    def resume_leaving_out(self, names: Collection[str]) -> None:
+        """Give the engine the weights that it had when a checkpoint was saved."""
+        if self.driver is not None and self.driver.resume_leaving_out(names):
+            self._connect()
 
     def after_epoch(self) -> None:
         """Check that all ranks have come to the end of the epoch."""
@@ -563,6 +582,8 @@ class ReplicaStrategy(Collectives):
     def on_validation_start(self) -> None:
         """Keep the random state, and stop the clock of a rank's speed."""
         super().on_validation_start()
+        if self.driver is not None:
+            self.driver.unstepped.before_validation()
         if self.pacer is not None:
             self.pacer.rest()
 

@@ -365,7 +365,7 @@ class AtSite(BaseStrategy):
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Look for weights that hooks have written since the last step, then run the module's training step."""
         if self._rounds is not None and self._rounds.active:
-            self._rounds.writes.compare()
+            self._rounds.before_forward()
         return super().training_step(*args, **kwargs)
 
     # ------------------------------------------------------------------ the run's model

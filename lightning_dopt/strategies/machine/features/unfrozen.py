@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from lightning_dopt.engine.unstepped import UnsteppedWeights
 from lightning_dopt.strategies.machine.tensors import SiteTensors, is_plain
 
 
@@ -19,9 +20,11 @@ class UnfrozenWeights:
 
     Args:
         tensors: Tensors of the module.
+        unstepped: Knows the weights that require a gradient, and are not trained all the same.
     """
 
-    def __init__(self, tensors: SiteTensors) -> None:
+    def __init__(self, tensors: SiteTensors, unstepped: UnsteppedWeights) -> None:
+        self._unstepped = unstepped
         self._tensors = tensors
         self._frozen = {
             name: p for name, p in tensors.named_parameters().items() if is_plain(p) and name not in tensors.parameters
@@ -48,7 +51,8 @@ class UnfrozenWeights:
 
     def look(self) -> None:
         """Copy the weights that have been unfrozen. Before their first step, they are equal on all machines. Collective."""
-        self._copy([name for name, p in self._frozen.items() if p.requires_grad])
+        left_out = self._unstepped.left_out
+        self._copy([name for name, p in self._frozen.items() if p.requires_grad and name not in left_out])
 
     def _copy(self, names: list[str]) -> None:
         if not names:

@@ -11,12 +11,13 @@ from torch import Tensor
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.sites.options import OWNER
-from lightning_dopt.sites.states import State
+from lightning_dopt.sites.states import UNSTEPPED, State, unstepped_in
 from lightning_dopt.strategies.machine.assigned import AssignedBuffers
 from lightning_dopt.strategies.machine.averages import original_name
 from lightning_dopt.strategies.machine.frozen import FrozenWeights, hash_of
 from lightning_dopt.strategies.machine.leader import Leader
 from lightning_dopt.strategies.machine.tensors import is_plain, is_sharded, local, shape_of, whole
+from lightning_dopt.strategies.machine.unstepped import SiteUnstepped
 
 
 class ModuleUntrained:
@@ -26,20 +27,27 @@ class ModuleUntrained:
         leader: Reads and writes the tensors on all ranks.
         frozen: The hashes of the frozen weights.
         assigned: The buffers that the rounds leave out.
+        unstepped: The weights that they leave out.
         saved: The site's state in the checkpoint, if training is resumed.
     """
 
     def __init__(
-        self, leader: Leader, frozen: FrozenWeights, assigned: AssignedBuffers, saved: Mapping[str, Any]
+        self,
+        leader: Leader,
+        frozen: FrozenWeights,
+        assigned: AssignedBuffers,
+        unstepped: SiteUnstepped,
+        saved: Mapping[str, Any],
     ) -> None:
         self._leader = leader
         self._assigned = assigned
+        self._unstepped = unstepped
         self._tensors = tensors = leader.tensors
         present = tensors.with_averages()
         trained = set(tensors.names)
         self._names = [name for name, tensor in present.items() if name not in trained and is_plain(tensor)]
         self._at_start = {name: present[name] for name in self._names}
-        self.nbytes = assigned.nbytes + sum(local(present[name]).nbytes for name in self._names)
+        self._nbytes = assigned.nbytes + sum(local(present[name]).nbytes for name in self._names)
 
         self.has_averages = any(map(original_name, self._names))
 
@@ -51,12 +59,17 @@ class ModuleUntrained:
 
         self._run = saved.get("run")
         self._restored = set(self._names).difference(frozen.names, self.optional).union(saved.get("moved", ()))
-        self._restored.update(assigned.names)
+        self._restored.update(assigned.names, (UNSTEPPED + name for name in unstepped.names))
         self._changed: set[str] = set()
         self._checksums: dict[str, int] = {}
         """The checksums of the tensors that still have their first values."""
         self._taken = State(0, {})
         self._final: dict[str, int] = {}
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the tensors that may change."""
+        return self._nbytes + self._unstepped.nbytes
 
     def peek(self, name: str) -> Tensor | None:
         """Return a tensor in any thread, unless it is sharded."""
@@ -75,6 +88,9 @@ class ModuleUntrained:
         """Overwrite the tensors that the module or its callbacks have with the same shape."""
         if not values:
             return
+        if unstepped := unstepped_in(values):
+            await self._leader.call(lambda: self._unstepped.add(unstepped))
+            values = {**values, **unstepped}
         present = await self._leader.call(self._tensors.with_averages)
         fitting = {}
         for name, value in values.items():
@@ -124,7 +140,10 @@ class ModuleUntrained:
     async def changed(self, without: Collection[str]) -> Mapping[str, Tensor]:
         """Return the tensors that have changed since the run began."""
         names = await self._leader.call(lambda: self._find_changed(without))
-        return await self._leader.read(names)
+        changed = dict(await self._leader.read([*names, *self._unstepped.names]))
+        for name in self._unstepped.names:
+            changed[UNSTEPPED + name] = changed.pop(name)
+        return changed
 
     def _find_changed(self, without: Collection[str]) -> list[str]:
         for name, checksum in self._checksums_of(self._checksums).items():
@@ -161,7 +180,8 @@ class ModuleUntrained:
 
     def mark_last_round(self) -> None:
         """Remember the averaged tensors, on rank 0. The hooks of the last batch and epoch may still change them."""
-        self._final = self._checksums_of(self._tensors.names)
+        tensors = self._tensors
+        self._final = self._checksums_of(name for name in tensors.names if name not in tensors.unstepped)
 
     def mark_final(self) -> None:
         """Remember the run's last model, on rank 0."""

@@ -9,27 +9,29 @@ from typing_extensions import override
 
 from lightning_dopt.sites import added, states
 from lightning_dopt.sites.features.untrained import Untrained
-from lightning_dopt.strategies.base.loop import Loop, TrainerLoop
+from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.machine.features.base import Feature
 from lightning_dopt.strategies.machine.features.unfrozen import UnfrozenWeights
 from lightning_dopt.strategies.machine.features.untrained import ModuleUntrained
 from lightning_dopt.strategies.machine.names import TensorNames
 from lightning_dopt.strategies.machine.tensors import SiteTensors
+from lightning_dopt.strategies.machine.unstepped import without_anchor
 
 if TYPE_CHECKING:
     from lightning_dopt.strategies.machine.rounds import SiteRounds
 
 
-def site_tensors(loop: Loop, named: TensorNames, saved: Mapping[str, Any]) -> SiteTensors:
+def site_tensors(rounds: SiteRounds, saved: Mapping[str, Any]) -> SiteTensors:
     """Return the tensors of a loop. After a resume, weights are frozen and unfrozen as training had left them."""
+    loop = rounds.loop
+    named = TensorNames(rounds.rules.has_plain_names)
     # A checkpoint has no `requires_grad`, and the hook that has changed it does not run again.
     flags = saved.get("toggled", {})
     parameters = named.parameters(loop.module)
     for name in flags.keys() & parameters.keys():
         parameters[name].requires_grad_(flags[name])
-    first_trained = None
-    if flags:
-        first_trained = {name for name, p in parameters.items() if p.requires_grad != (name in flags)}
+    first_trained = {name for name, p in parameters.items() if p.requires_grad != (name in flags)}
+    first_trained -= without_anchor(rounds, named)
     callbacks = loop.trainer.callbacks if isinstance(loop, TrainerLoop) else []  # type: ignore[attr-defined]
     return SiteTensors(loop.module, named, list(callbacks), first_trained)
 
@@ -45,8 +47,8 @@ class WholeModel(Feature):
         self._tensors = rounds.tensors
         self._run = rounds.run
         self._has_hooks = isinstance(rounds.loop, TrainerLoop)
-        self.untrained = ModuleUntrained(rounds.leader, rounds.frozen, rounds.assigned, saved)
-        self.unfrozen = UnfrozenWeights(self._tensors)
+        self.untrained = ModuleUntrained(rounds.leader, rounds.frozen, rounds.assigned, rounds.unstepped, saved)
+        self.unfrozen = UnfrozenWeights(self._tensors, rounds.unstepped.weights)
         self.at_site = Untrained(self.untrained)
         self._has_begun = self._has_stepped = self._has_ended = False
 
@@ -94,6 +96,7 @@ class WholeModel(Feature):
         self._has_stepped = True
         rounds = self.rounds
         rounds.assigned.look()
+        rounds.unstepped.look()
         (written,) = self._leader.total(rounds.writes.found())
         rounds.rewrite(lambda: self._after_first_step(bool(written)))
 
