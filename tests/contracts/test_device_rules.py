@@ -190,7 +190,7 @@ def read_on_a_side_stream(place):
     def backward(rank, weights, step):
         weights["x"].grad = weights["x"].detach() + rank
 
-    with mock.patch.object(_later, "read", lambda *args: places.append(bool(_later._held)) or read(*args)):
+    with mock.patch.object(_later, "read", lambda *args: places.append(bool(_later._thread.held)) or read(*args)):
         dopt.Simulation(plan, 4, lambda _: {"x": torch.ones(64, 64, device=DEVICE)}, backward, sgd).run(6).finish()
     return places
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from types import SimpleNamespace
 from unittest import mock
@@ -20,6 +21,7 @@ from benchmarks.gpu import tasks
 from benchmarks.gpu.hosted_machine import Layers
 from benchmarks.gpu.models import Classifier, loader
 from lightning_dopt import plans
+from lightning_dopt._utils import later
 from lightning_dopt.callbacks import Progress
 from lightning_dopt.engine import staging
 from lightning_dopt.engine.side_stream import SideStream
@@ -201,6 +203,7 @@ def fit_with(machine, kinds, plan):
         torch.library.impl("aten::add_.Tensor", "PrivateUse1", unfused)
     seed_everything(0, verbose=False)
     module = Classifier()
+    module.tied = module.model.head.weight
     strategy = dopt.SiteStrategy(plan=plan, pace=False, offload=True if kind == "offloaded" else "auto")
     trainer = machine.trainer(
         strategy=strategy, accelerator="cpu" if kind == "cpu" else DEVICE, max_steps=80, val_check_interval=20
@@ -232,10 +235,57 @@ def test_the_place_of_the_state_does_not_change_the_model(device, tmp_path, plan
     torch.testing.assert_close(*models, rtol=0, atol=1e-6)
 
 
-def test_a_device_that_rounds_otherwise_leaves_the_outer_step_to_its_host(device, tmp_path):
+def test_a_device_that_rounds_otherwise_differs_from_a_cpu_only_in_the_last_digits(device, tmp_path):
     ((first, second),) = device.run(pair, 1, DEVICE, tmp_path, ["rounds otherwise", "cpu"], plans.slow_link())
-    assert "in host memory, since far:0 may round the outer step differently" in first.said
-    torch.testing.assert_close(first.result, second.result, rtol=0, atol=0)
+    assert " on far:0; " in first.said
+    assert not torch.equal(first.result["tied"], second.result["tied"])
+    assert findings(first) == set()
+    torch.testing.assert_close(first.result, second.result, rtol=0, atol=1e-6)
+
+
+def test_the_positions_of_a_sparse_message_are_checked_without_a_race(device, tmp_path):
+    plan = plans.streaming_diloco(16, 2, 6, codec=dopt.ErrorFeedback(dopt.TopK(0.05)))
+    ((first, _),) = device.run(pair, 1, DEVICE, tmp_path, ["resident", "cpu"], plan)
+    assert " on far:0; " in first.said
+
+
+def checked_by_a_worker(_):
+    seen = []
+
+    def work():
+        SideStream(torch.device(DEVICE)).adopt_thread()
+        later.check(torch.ones(1, device=DEVICE), seen.append)
+
+    with later.holding([]), ThreadPoolExecutor(1) as pool:
+        pool.submit(work).result()
+    return seen
+
+
+def test_a_worker_reads_its_numbers_on_its_own_stream(device):
+    assert device.run(checked_by_a_worker, 1, DEVICE) == [[[1.0]]]
+
+
+class OwnCodec(dopt.Int8):
+    pass
+
+
+def test_a_custom_codec_stays_on_the_host(device, tmp_path):
+    plan = plans.diloco(8, codec=dopt.ErrorFeedback(OwnCodec()))
+    ((first, _),) = device.run(pair, 1, DEVICE, tmp_path, ["resident", "cpu"], plan)
+    assert "in host memory, since a custom component" in first.said
+
+
+def uploads_to_shape(place):
+    module = Layers(2, 16)
+    module.table = torch.nn.Embedding(500, 8)
+    strategy = dopt.SiteStrategy(place.folder / "run", plans.slow_link(8), offload=True)
+    with mock.patch("lightning_dopt.sites.anchors.staging", wraps=staging) as watched:
+        place.trainer(strategy, max_steps=20).fit(module, [0] * 30)
+    return {tuple(call.args[0].shape) for call in watched.to.call_args_list}
+
+
+def test_an_offloaded_machine_shapes_only_matrices_on_its_device(device):
+    assert device.run(uploads_to_shape, 1, DEVICE) == [{(16, 16)}]
 
 
 def short_of_memory(place):

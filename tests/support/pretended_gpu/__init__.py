@@ -6,6 +6,7 @@ The device "far" keeps its tensors in host memory and computes with the CPU's ke
 * it has a global generator of its own; after :func:`set_model` all its generators give other numbers for the same seed;
 * backward runs in a thread of the device; checkpoints are loaded to the host;
 * its streams are queues: :func:`launch` returns at once, and a blocking copy waits for the earlier work of its thread's stream;
+* its functions take only the arguments that those of the installed ``torch.cuda`` take;
 * its default backend has the rules of NCCL, see ``nccl.py``.
 
 These functions of ``torch.ops.far`` count what a GPU would cost:
@@ -17,7 +18,7 @@ These functions of ``torch.ops.far`` count what a GPU would cost:
 * ``races()``: a line for each use of memory by a stream that has not waited for another, from the first call on.
 
 It has no cuDNN, no watchdog of NCCL, and not Lightning's own "ddp". Importing it changes torch for the whole process, so only the
-ranks of ``device_tools.py`` do. Needs torch 2.14 and a C++ compiler, once.
+ranks of ``device_tools.py`` do. Needs torch 2.14 or later and a C++ compiler, once.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ import torch
 from lightning.pytorch.accelerators import Accelerator, AcceleratorRegistry
 
 from tests.support.pretended_gpu import nccl, streams
+from tests.support.pretended_gpu.signatures import take_signatures
 from tests.support.pretended_gpu.streams import Event, Stream
 from tests.support.pretended_gpu.streams import launch as launch
 
@@ -106,6 +108,7 @@ def _functions():
         set_rng_state=lambda state, device=None: torch.ops.far.set_rng_state(state),
         manual_seed_all=lambda seed: torch.ops.far.set_rng_state(torch.Generator(FAR).manual_seed(seed).get_state()),
     )
+    take_signatures(module, torch.cuda)
     return module
 
 
@@ -115,6 +118,7 @@ def _histc(x, *args, **kwargs):
     return torch.histc(values if x.is_floating_point() else values.double(), *args, **kwargs).to(x)
 
 
+os.environ["USE_HUB_KERNELS"] = "NO"  # transformers would look for kernels of this device, and refuse its name
 torch.utils.rename_privateuse1_backend("far")
 torch.ops.load_library(build())
 FAR = torch.device("far", 0)

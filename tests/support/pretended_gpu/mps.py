@@ -1,4 +1,4 @@
-"""The rules of Apple's MPS for the pretended GPU: no float64, collectives or streams, and only the kernels in torch's table."""
+"""The rules of Apple's MPS for the pretended GPU: no float64 or collectives, and only torch's functions and kernels."""
 
 import re
 import threading
@@ -10,7 +10,9 @@ import torchgen
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from lightning_dopt.engine import side_stream
 from tests.support.pretended_gpu import FAR
+from tests.support.pretended_gpu.signatures import take_signatures
 
 
 @cache
@@ -44,9 +46,13 @@ class _Rules(TorchDispatchMode):
 def follow_rules():
     """Change the device for the rest of this process, in this thread and all later ones."""
     for name in ("Stream", "stream", "current_stream"):
-        delattr(torch.far, name)
-    synchronize, run = torch.far.synchronize, threading.Thread.run
-    torch.far.synchronize = lambda: synchronize()
+        if not hasattr(torch.mps, name):
+            delattr(torch.far, name)
+    take_signatures(torch.far, torch.mps)
+    # The package knows MPS by its name, which the mock cannot have.
+    if not side_stream.has_streams(torch.device("mps")):
+        side_stream.WITHOUT_STREAMS += (FAR.type,)
+    run = threading.Thread.run
 
     def run_with_rules(thread):
         with _Rules():

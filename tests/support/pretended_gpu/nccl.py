@@ -4,7 +4,7 @@
 * It ignores tags, so that messages are matched by their order.
 * Only one thread at a time may use a group.
 * A group's first operation is a collective, which connects its ranks; an exchange between some of them would wait for the others.
-* A barrier must know its device.
+* A barrier must know its device, and so must each group that the package makes: torch 2.15 takes ``LOCAL_RANK`` for it.
 * Where the default group is bound to a device, a new group splits it, which all ranks must do together.
 
 The backend "gloo" takes tensors of the device in the collectives for which torch's ``ProcessGroupGloo.cpp`` has a path for CUDA.
@@ -20,6 +20,8 @@ import weakref
 
 import torch
 import torch.distributed as dist
+
+from lightning_dopt.comm import groups
 
 TYPES = {getattr(torch, name) for name in "bool uint8 int8 int32 int64 float16 bfloat16 float32 float64".split()}  # noqa: SIM905
 OPERATIONS = """
@@ -76,6 +78,8 @@ def _on_host(operation, device):
             raise RuntimeError(f"gloo has {operation._opname} for host memory only")
         if strict and "device_ids" in names and not args[names.index("device_ids")] and group.bound_device_id is None:
             raise RuntimeError("NCCL would guess the GPU of this barrier")
+        if strict and groups.is_ours(group) and group.bound_device_id is None:
+            raise RuntimeError("NCCL would guess the GPU of this group")
         twin = dist.ProcessGroup(dist.HashStore(), group.rank(), group.size())
         twin._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, group._get_backend(device))
         replaced = {"process_group": twin.boxed(), "tag": 0}

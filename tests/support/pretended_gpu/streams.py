@@ -40,8 +40,11 @@ class Event:
 
 
 class Stream:
+    device_index = 0
+    device_type = int(torch._C._autograd.DeviceType.PrivateUse1)
+
     def __init__(self, device=None, priority=0, number=None):
-        self.number = torch.ops.far.new_stream() if number is None else number
+        self.number = self.stream_id = torch.ops.far.new_stream() if number is None else number
 
     def __eq__(self, other):
         return isinstance(other, Stream) and self.number == other.number
