@@ -8,6 +8,8 @@ PYTHON ?= $(if $(and $(PYENV),$(SYSTEM)),/usr/bin/python3,python3)
 VENV := .venv
 BIN := $(VENV)/bin
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
+# Without this, macOS ends the processes that the tests fork.
+export OBJC_DISABLE_INITIALIZE_FORK_SAFETY := YES
 # Many containers set this. Each process of the tests would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -32,15 +34,18 @@ DEVICE ?= cuda
 
 # A target that depends on $(NEEDS)NAME gets the packages of needs_NAME. The file says that they are installed.
 NEEDS := $(VENV)/.has-
-RECIPES := recipes,finetune,report,elastic,sites,diffusion,split,graphs,agents,sorting,quantize,trl
+# The extra `elastic` is in `make install` only, since torchft has wheels for few systems.
+RECIPES := recipes,finetune,report,sites,diffusion,split,graphs,agents,sorting,quantize,trl
 needs_run := -e '.[report]'
 needs_recipes := -e '.[$(RECIPES)]'
 needs_test := -e '.[$(RECIPES),test]'
 needs_lint := -e '.[$(RECIPES),test,lint]'
 needs_docs := -e '.[docs]'
-needs_all := -e '.[$(RECIPES),test,lint,docs]' --group slow-tests
+needs_all := -e '.[$(RECIPES),elastic,test,lint,docs]' --group slow-tests
 
 $(NEEDS)%: pyproject.toml constraints.txt
+	@test -x $(BIN)/python || $(PYTHON) -c "import sys; (3, 10) <= sys.version_info[:2] <= (3, 14) or sys.exit( \
+		'The versions in constraints.txt need Python 3.10 to 3.14. Name one, as in: make PYTHON=python3.13 $(MAKECMDGOALS)')"
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(call install_into,$(VENV)) -c constraints.txt $(needs_$*)
 	touch $@ $(if $(filter all,$*),$(addprefix $(NEEDS),run recipes test lint docs))
@@ -170,18 +175,19 @@ oldest-qlora: oldest-env  ## QLoRA, which needs a later transformers than the re
 	PYTHONPATH=$(abspath $(OLDEST))/quantize OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -q --all-extras \
 		$(call files,qlora) "tests/docs/test_shell_blocks.py::test_blocks_run_as_typed[finetune_llm]"
 
+ON_DEVICES = $(call files,devices device_rules device_table hosted_device large_models_on_device products)
 NEWEST ?= .venv-newest
 
-# What a new user gets today. It is no part of CI, since a release of any dependency can break it. uv upgrades the whole
-# environment in one step, and reads none of pip's constraints.
+# What a new user gets today. It runs weekly and not for each change, since a release of any dependency can break it.
+# uv upgrades the whole environment in one step, and reads none of pip's constraints.
 newest:  ## a slice of the suite on the newest versions that pyproject.toml admits; PYTHON=... chooses the interpreter
 	test -x $(NEWEST)/bin/python || $(PYTHON) -m venv $(NEWEST)
 	$(NEWEST)/bin/python $(INSTALL) --upgrade uv
 	$(NEWEST)/bin/python -m uv pip install -q --upgrade -e '.[recipes,finetune,quantize,sites,report,test]'
 	$(NEWEST)/bin/python --version
 	$(NEWEST)/bin/python -m pip list | grep -E '^(torch|lightning|transformers|peft|jsonargparse) '
-	OMP_NUM_THREADS=1 $(NEWEST)/bin/python $(PYTEST) -q $(FRAGILE) $(call files,qlora readme) \
-		"tests/docs/test_shell_blocks.py::test_blocks_run_as_typed[README]"
+	OMP_NUM_THREADS=1 $(NEWEST)/bin/python $(PYTEST) -q $(PARALLEL) $(FRAGILE) $(ON_DEVICES) $(call files,qlora readme) \
+		tests/contracts/test_optimizers.py "tests/docs/test_shell_blocks.py::test_blocks_run_as_typed[README]"
 
 PROJECTS := neuralforecast scvi-tools scanpy chemprop anomalib "sentence-transformers[train]"
 
@@ -208,7 +214,7 @@ $(PEERS)/.installed: $(NEEDS)recipes
 peers: peers-env  ## one script of faults for a hosted run, DDP under torchrun, torchft and hivemind: about ten minutes
 	$(BIN)/python -m benchmarks.hosted.peers --python $(PEERS)/bin/python
 
-chaos: $(NEEDS)test  ## kill, signal, pause and starve runs of all strategies at random moments, for at most ten minutes
+chaos: $(NEEDS)all  ## kill, signal, pause and starve runs of all strategies at random moments, for at most ten minutes
 	OMP_NUM_THREADS=1 $(BIN)/python -m tests.chaos
 
 clean:

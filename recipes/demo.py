@@ -25,7 +25,7 @@ from typing import Any
 from lightning_dopt_command import system
 
 from ._common.demo_link import NOT_EMULATED, Link
-from ._common.demo_machines import Job, Training, TrainingError
+from ._common.demo_machines import Job, Training, TrainingError, can_pin, cores
 
 OUT = Path("runs") / "demo"
 MBIT, ROUND_TRIP_MS = 20.0, 50.0
@@ -101,8 +101,11 @@ class Comparison:
 
     def conditions(self) -> str:
         """Return what was measured, computed and left out."""
+        machine = "Each machine is one CPU core"
+        if not can_pin():
+            machine = "Each machine trains in one thread, its messages may use further cores"
         return (
-            "Each machine is one CPU core, and times leave out the start of the program. "
+            f"{machine}, and times leave out the start of the program. "
             "The outer step is the momentum that slow_link adds in each round. "
             "The times of one machine are interpolated between complete trainings of different lengths. "
             f"DDP took the same {self.ddp.steps} steps as the hosted machines, in {self.ddp.seconds:.0f} s without the link; "
@@ -170,10 +173,10 @@ def main(extra: list[str]) -> None:
     given, extra = parser.parse_known_args(extra)
     if given.steps < 1:
         parser.error(f"--steps {given.steps}: must be at least 1")
-    if not system.IS_LINUX:
-        parser.error(f"this demonstration gives each machine one core, which needs Linux, not {system.NAME}")
+    if system.IS_WINDOWS:
+        parser.error("this demonstration needs Linux or macOS; on Windows, run it in WSL")
     print(f"Training a small GPT several times, for five to ten minutes. The machines' output is in {OUT}.", flush=True)
-    if len(os.sched_getaffinity(0)) < 2:
+    if len(cores()) < 2:
         print("This computer has one core, which the machines share, so the times cannot be compared.")
     found = asyncio.run(compare(given.steps, [_absolute(word) for word in extra]))
     print()

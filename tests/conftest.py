@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-import importlib
+import importlib.util
 import os
 import sys
 import zlib
@@ -23,7 +23,7 @@ if sys.platform == "win32":
     pytest_plugins = ["tests.windows.skips"]
     importlib.import_module("tests.windows.skips").skip_forks()
 
-from tests.support import isolation, startup, versions
+from tests.support import isolation, startup, tools, versions
 from tests.support.full import SLICES
 from tests.support.rank_pools import RankPools
 
@@ -37,7 +37,18 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("all_extras"):
-        pytest.importorskip = lambda name, *_, **__: importlib.import_module(name)
+        pytest.importorskip = _import_or_fail
+
+
+def _import_or_fail(name: str, *_: object, **__: object) -> object:
+    """Skip only for the packages that `make test` does not install here."""
+    optional = ["torchft"]
+    if sys.version_info < (3, 11):
+        optional += ["trl", "mpe2", "ray"]
+    package = name.partition(".")[0]
+    if package in optional and importlib.util.find_spec(package) is None:
+        tools.missing(f"needs the package {package}")
+    return importlib.import_module(name)
 
 
 @pytest.hookimpl(tryfirst=True)  # before ``-m`` selects by markers

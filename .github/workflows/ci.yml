@@ -5,16 +5,32 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 4 * * 1"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
+  # What `pip install` gives today, which changes without any commit.
+  newest:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.x"
+      - run: make newest
+
   checks:
+    if: github.event_name != 'schedule'
     name: ${{ matrix.targets }} ${{ matrix.slice }}
     runs-on: ubuntu-24.04
     timeout-minutes: 45
@@ -45,6 +61,7 @@ jobs:
         run: sudo --preserve-env env "PATH=$PATH" .ci/run ${{ matrix.targets }}
 
   systems:
+    if: github.event_name != 'schedule'
     name: ${{ matrix.system }}
     runs-on: ${{ matrix.system }}
     timeout-minutes: 45

@@ -21,7 +21,7 @@ from lightning_dopt_command.relay.tasks import Tasks
 from lightning_dopt_command.relay.uplink import Uplink
 from lightning_dopt_command.store import latest, places
 from lightning_dopt_command.store.host import invitation
-from lightning_dopt_command.system import signals, tree
+from lightning_dopt_command.system import power, signals, tree
 
 GRACE = 120.0
 """Seconds in which the command's other processes may save and end, after its first one has."""
@@ -65,6 +65,7 @@ class Launcher:
 
     def __enter__(self) -> Launcher:
         self._undo = ExitStack()
+        self._undo.enter_context(power.kept_awake())
         handlers: list[tuple[list[int], Callable[[int], None]]] = [
             (signals.ending(), self._stop),
             (signals.of_users(), self._pass_on),

@@ -5,6 +5,7 @@ Interpreters without this package run this file too, so it imports only the stan
 
 from __future__ import annotations
 
+import functools
 import os
 import signal
 import sys
@@ -17,6 +18,9 @@ REQUESTS = "DOPT_STOP_REQUESTS"
 CAN_SEND = sys.platform != "win32"
 """Whether a process can ask another one to stop. Otherwise the attempt kills that."""
 _LOOK_SECONDS = 0.1
+_CONSOLE_CLOSES = 2
+_CLOSING_SECONDS = 30.0
+"""Longer than Windows waits for the processes of a console that closes."""
 
 
 def _present(*names: str) -> list[int]:
@@ -24,7 +28,7 @@ def _present(*names: str) -> list[int]:
 
 
 def ending() -> list[int]:
-    """Return the signals that ask this process to end. Windows has SIGBREAK for a console that closes."""
+    """Return the signals that ask this process to end. Windows has SIGBREAK for Ctrl-Break."""
     numbers = _present("SIGINT", "SIGTERM", "SIGBREAK")
     return numbers + [number for number in _present("SIGHUP") if signal.getsignal(number) != signal.SIG_IGN]  # nohup
 
@@ -50,6 +54,30 @@ def listen() -> None:
     file = os.environ.get(REQUESTS)
     if file:
         threading.Thread(target=_receive, args=(file, len(_read(file))), name="dopt requests", daemon=True).start()
+        request_when_console_closes(file)
+
+
+@functools.cache  # which also keeps the handler alive
+def request_when_console_closes(file: str) -> object:
+    """On Windows, turn the closing of the console into a request to stop, and keep this process alive meanwhile."""
+    if sys.platform != "win32":
+        return None
+    import ctypes
+
+    handler = ctypes.WINFUNCTYPE(ctypes.c_int, ctypes.c_uint32)(functools.partial(on_console_event, file))
+    ctypes.WinDLL("kernel32").SetConsoleCtrlHandler(handler, 1)
+    return handler
+
+
+def on_console_event(file: str, event: int) -> bool:
+    """Return whether an event is handled. After a console has closed, Windows ends the process as soon as this returns."""
+    if event != _CONSOLE_CLOSES:
+        return False
+    # Each process of the console gets the event.
+    if not _read(file):
+        request(file, signal.SIGTERM)
+    time.sleep(_CLOSING_SECONDS)
+    return True
 
 
 def _read(file: str) -> bytes:

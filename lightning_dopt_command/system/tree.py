@@ -39,6 +39,7 @@ if sys.platform == "win32":
         def __init__(self, command: Sequence[str], environment: Mapping[str, str], folder: Path, lock: int) -> None:
             self._requests = folder / "stop-requests"
             self._requests.write_bytes(b"")
+            signals.request_when_console_closes(str(self._requests))
             self._interrupts = 0
             with ExitStack() as stack:
                 self._job = stack.enter_context(Job())

@@ -15,6 +15,8 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from lightning_dopt_command import system
+
 from .demo_link import LOOPBACK, Link
 
 DOPT = (sys.executable, "-c", "import sys, lightning_dopt_command; sys.exit(lightning_dopt_command.main())")
@@ -102,15 +104,16 @@ class Job:
         home.mkdir(parents=True)
         command = [*launcher, *DOPT, "fit", *self.options, "--trainer.accelerator=cpu", "--trainer.devices=1", *options]
         command += [f"--trainer.callbacks+={_STOPWATCH}", "--trainer.callbacks.path=measured.json"]
-        environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"} | variables
+        environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": system.LOOPBACK_INTERFACE} | variables
         with (home / "output.txt").open("w", encoding="utf-8") as output:
             process = subprocess.Popen(
                 command, cwd=home, env=environment, stdout=output, stderr=output, start_new_session=True
             )
         self._running.callback(_end, process)
         self._processes.append(process)
-        cores = sorted(os.sched_getaffinity(0))
-        os.sched_setaffinity(process.pid, [cores[(self.core + machine) % len(cores)]])
+        if can_pin():
+            usable = cores()
+            os.sched_setaffinity(process.pid, [usable[(self.core + machine) % len(usable)]])
 
     def _is_running(self) -> bool:
         """Return whether any machine still runs, or raise a :class:`TrainingError` if one has failed."""
@@ -136,6 +139,18 @@ class Job:
         began = min(machine["began"] for machine in machines)
         ended = max(machine["ended"] for machine in machines)
         return Training(int(machines[0]["steps"]), ended - began, machines[0]["loss"], sent)
+
+
+def can_pin() -> bool:
+    """Return whether a process can be bound to a core, which macOS does not offer."""
+    return hasattr(os, "sched_setaffinity")
+
+
+def cores() -> list[int]:
+    """Return the cores that this process may use."""
+    if can_pin():
+        return sorted(os.sched_getaffinity(0))
+    return list(range(os.cpu_count() or 1))
 
 
 def _free_port() -> int:

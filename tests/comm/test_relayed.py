@@ -14,6 +14,7 @@ from torch import nn
 
 from lightning_dopt.checkpoints import foreign
 from lightning_dopt.comm.relayed import _private_gloo, encoding
+from tests.support.tools import need_linux
 
 
 def as_tensor(content):
@@ -66,6 +67,7 @@ def test_a_checkpoint_travels_without_its_pickle(tmp_path):
 
 
 def test_an_unknown_address_of_gloo_is_refused_in_one_line(monkeypatch):
+    need_linux("fixed ranks by invitation")
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     _private_gloo.check()
     monkeypatch.setattr(_private_gloo, "_ADDRESS", _private_gloo._LENGTH)

@@ -19,6 +19,7 @@ from tests.support.forked import Forked, detach
 from tests.support.hosted_commands import ROOT, until
 from tests.support.hosts import Relay
 from tests.support.ports import free_port
+from tests.support.tools import need_linux
 
 JOB = str(Path(__file__).with_name("relayed_job.py"))
 POPEN = subprocess.Popen
@@ -54,6 +55,7 @@ class Machine:
 
 class Machines:
     def __init__(self, folder):
+        need_linux("fixed ranks by invitation")
         self.folder = folder
         self.port = free_port()
         self.started = []

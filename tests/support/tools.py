@@ -8,6 +8,8 @@ from typing import NoReturn
 
 import pytest
 
+from lightning_dopt_command import system
+
 
 def are_required() -> bool:
     return os.environ.get("REQUIRE_TOOLS", "0") != "0"
@@ -17,7 +19,13 @@ def missing(reason: str) -> NoReturn:
     """End the present test, for which this machine lacks something."""
     if are_required():
         pytest.fail(f"REQUIRE_TOOLS is set: {reason}", pytrace=False)
-    pytest.skip(reason)
+    pytest.skip(reason, allow_module_level=True)
+
+
+def need_linux(feature: str) -> None:
+    """End the present test on other systems."""
+    if not system.IS_LINUX:
+        missing(f"only Linux has {feature}")
 
 
 def needs_program(name: str) -> pytest.MarkDecorator:

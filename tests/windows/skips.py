@@ -21,7 +21,6 @@ _REASONS = {
     "Wine makes no symbolic links, and Windows needs a privilege": ("test_whole_files.py::test_links_are_followed",),
     "Windows has no /dev/fd": ("test_text.py::test_a_pipe_is_read_once",),
     "fixed ranks by invitation and `dopt slow` need Linux": (
-        "test_relayed.py::test_an_unknown_address_of_gloo",
         "test_fixed_ranks",
         "test_dopt_slow",
     ),

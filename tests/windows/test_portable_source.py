@@ -1,11 +1,14 @@
 """What the source must not leave to the system, and the rules of Windows as far as any system can try them."""
 
 import ast
+import ctypes
 import os
+import signal
 import subprocess
 import sys
 from pathlib import PurePosixPath, PureWindowsPath
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -13,7 +16,7 @@ from lightning_dopt.checkpoints import whole_files
 from lightning_dopt.strategies import SlowLinkStrategy
 from lightning_dopt.strategies.machine import script
 from lightning_dopt_command import main, system
-from lightning_dopt_command.system import files, held, terminal
+from lightning_dopt_command.system import files, held, power, signals, terminal
 from tests.windows.wine import ROOT
 
 
@@ -135,6 +138,34 @@ def test_a_reader_that_stays_costs_neither_the_old_file_nor_the_new(scanner, tmp
         "last.ckpt": b"old",
         "last.ckpt.new": b"new",
     }
+
+
+def test_a_closing_console_asks_once_to_stop_and_waits(tmp_path, monkeypatch):
+    waits = []
+    monkeypatch.setattr(signals, "time", SimpleNamespace(sleep=waits.append))
+    file = tmp_path / "requests"
+    assert [signals.on_console_event(str(file), event) for event in (0, 2, 2)] == [False, True, True]
+    assert file.read_bytes() == bytes([signal.SIGTERM])
+    assert len(waits) == 2
+    assert min(waits) > 5
+
+
+@pytest.mark.skipif(not system.IS_WINDOWS, reason="asks Windows for the state of the thread")
+def test_windows_is_kept_awake():
+    previous_state = ctypes.WinDLL("kernel32").SetThreadExecutionState
+    with power.kept_awake():
+        assert previous_state(ctypes.c_uint32(0x80000001)) & 1
+    assert not previous_state(ctypes.c_uint32(0x80000000)) & 1
+
+
+def test_a_mac_is_kept_awake_within_the_block(monkeypatch):
+    monkeypatch.setattr(power, "sys", SimpleNamespace(platform="darwin"))
+    with mock.patch("shutil.which"), mock.patch("subprocess.Popen") as start:
+        process = start.return_value.__enter__.return_value
+        with power.kept_awake():
+            start.assert_called_once_with(["caffeinate", "-i", "-w", str(os.getpid())])
+            process.kill.assert_not_called()
+    process.kill.assert_called_once()
 
 
 def test_what_needs_linux_is_refused_in_one_line(windows, capfd):

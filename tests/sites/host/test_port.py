@@ -24,6 +24,7 @@ from lightning_dopt_command.store.host.server import Host
 from lightning_dopt_command.store.stores import RefusedError
 from tests.support.hosts import LOOPBACK, client
 from tests.support.properties import examples
+from tests.support.tools import missing
 
 pytestmark = pytest.mark.usefixtures("patient", "no_complaints")
 
@@ -203,6 +204,10 @@ def test_a_body_that_is_cut_short_writes_nothing(host):
 
 
 def test_strangers_of_one_address_displace_only_each_other(host, monkeypatch):
+    try:
+        socket.create_server(("127.0.0.2", 0)).close()
+    except OSError:
+        missing("needs a second loopback address, which macOS lacks by default")
     monkeypatch.setattr(listener, "STRANGERS", 4)
     monkeypatch.setattr(listener, "STRANGER_SECONDS", 600.0)
     with contextlib.ExitStack() as stack:
