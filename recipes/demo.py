@@ -99,10 +99,10 @@ class Comparison:
             f"one machine needs {self.time_of(self.plain)}, or {self.time_of(self.outer)} with our outer step."
         )
 
-    def conditions(self) -> str:
+    def conditions(self, pinned: bool = True) -> str:
         """Return what was measured, computed and left out."""
         machine = "Each machine is one CPU core"
-        if not can_pin():
+        if not pinned:
             machine = "Each machine trains in one thread, its messages may use further cores"
         return (
             f"{machine}, and times leave out the start of the program. "
@@ -182,7 +182,7 @@ def main(extra: list[str]) -> None:
     print()
     for label, *cells in found.rows():
         print(label.ljust(32) + "".join(cell.rjust(20) for cell in cells))
-    for paragraph in (found.sentence(), found.conditions()):
+    for paragraph in (found.sentence(), found.conditions(can_pin())):
         print(f"\n{textwrap.fill(paragraph, 100)}")
     (OUT / "results.json").write_text(json.dumps(asdict(found), indent=1) + "\n", encoding="utf-8")
     print(f"\nNumbers: {OUT / 'results.json'}")

@@ -162,6 +162,7 @@ def test_a_failure_stops_the_others(tmp_path, monkeypatch, words, statuses):
 
 
 @needs_nodes
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems get the line that it needs Linux")
 def test_one_line_without_iproute2(monkeypatch, capfd):
     which = links.shutil.which
     monkeypatch.setattr(links.shutil, "which", lambda name, **path: None if name == "tc" else which(name, **path))
@@ -171,6 +172,7 @@ def test_one_line_without_iproute2(monkeypatch, capfd):
     ]
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems get the line that it needs Linux")
 def test_one_line_without_the_rights(monkeypatch, capfd):
     def refuse(flags):
         raise PermissionError(1, "unshare: Operation not permitted")
