@@ -77,7 +77,7 @@ class Factors(Compressor):
         a, b, r = matrix
         largest = flat.abs().amax().clamp_(min=torch.finfo(torch.float32).tiny)
         m = flat.reshape(a, b) / largest  # avoids overflow for any finite matrix
-        q = torch.randn(b, r, generator=torch.Generator().manual_seed(seed)).to(m)
+        q = torch.randn(b, r, generator=torch.Generator().manual_seed(seed), dtype=torch.float32).to(m)
         for _ in range(self.iterations):
             q = _back(m, orthonormal(_there(m, q)))
         packed = self.codec.encode(orthonormal(_there(m, q)).T.contiguous().view(-1), key(seed, 1))

@@ -104,4 +104,4 @@ class RandomShift(FlatCompressor):
     def _shifts(self, blocks: int, seed: int, device: torch.device) -> Tensor:
         """One number from (-1/2, 1/2) for each block, drawn on the CPU so that all devices get the same."""
         generator = torch.Generator().manual_seed(seed % (1 << 63))
-        return torch.rand(blocks, generator=generator).sub_(0.5).to(device)
+        return torch.rand(blocks, generator=generator, dtype=torch.float32).sub_(0.5).to(device)

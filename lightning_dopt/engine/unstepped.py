@@ -146,8 +146,10 @@ class UnsteppedWeights:
             stepping.add(None)
         return {name for name in self._hooks if owners.get(id(self._tensors[name])) in stepping}
 
-    def _follow_module(self) -> None:
+    def follow_module(self) -> None:
         """Follow weights that were replaced, or have got a gradient without a backward pass."""
+        if not self.is_open:
+            return
         present = self._parameters()
         owners = _owners(self._optimizers())
         for name in present.keys() & {*self._hooks, *self.left_out}:
@@ -207,24 +209,22 @@ class UnsteppedWeights:
 
     def wants_decision(self) -> bool:
         """Return whether this rank would leave out other weights."""
-        if not self.is_open:
+        if not (self.left_out or self.changed & self._hooks.keys()):
             return False
-        self._follow_module()
+        self.follow_module()
         return self._wanted() != self.left_out
 
     def report(self) -> Report:
         """Return what this rank has seen, as plain data."""
-        self._follow_module()
+        self.follow_module()
         return sorted(self._hooks), sorted(self.changed)
 
-    def decide(self, reports: Iterable[Report]) -> bool:
-        """Choose the weights to leave out from the reports of all ranks, and return whether they have changed."""
+    def decide(self, reports: Iterable[Report]) -> None:
+        """Choose the weights to leave out from the reports of all ranks."""
         for without_gradient, changed in reports:
             self.note_gradients(self._hooks.keys() - without_gradient)
             self.changed.update(changed)
-        before = self.left_out
         self.leave_out(self._wanted())
-        return self.left_out != before
 
     def _wanted(self) -> set[str]:
         owners = _owners(self._optimizers())

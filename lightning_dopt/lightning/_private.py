@@ -10,6 +10,7 @@ import functools
 import signal
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, ExitStack
+from copy import copy as shallow_copy
 from importlib import import_module
 from typing import Any
 
@@ -30,6 +31,15 @@ def wrapped_sampler(sampler: Any) -> Any:
 def set_backend(strategy: Any, backend: str) -> None:
     """Set ``process_group_backend`` of a ``DDPStrategy`` of Lightning or Fabric, before it connects the ranks."""
     strategy._process_group_backend = backend
+
+
+def without_processes(state: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes of a strategy with a launcher that has started nothing, since processes cannot be pickled."""
+    if not getattr(state.get("_launcher"), "procs", None):
+        return state
+    launcher = shallow_copy(state["_launcher"])
+    launcher.procs = []
+    return state | {"_launcher": launcher}
 
 
 def replace_sigterm(

@@ -51,6 +51,7 @@ class Agreement:
         # The flag is read one round after it was sent, so that no step waits for an extra round trip.
         if self._pending_flag is not None:
             self._follow(int(self._pending_flag.wait()))
+        run.driver.unstepped.follow_module()
         run.driver.unstepped.compare()
         flag = torch.tensor([self._news()], dtype=torch.uint8, device=run.device)
         self._pending_flag = run.world.all_reduce_max(flag, "stop")

@@ -132,6 +132,13 @@ def test_a_copy_trains_on_like_the_trainer_itself(name, tmp_path, ranks):
     ranks(on_rank, 2, train_on, name, tmp_path)
 
 
+def test_the_process_that_has_started_the_ranks():
+    made = trainer(dopt.GossipStrategy(start_method="fork"), max_steps=2)
+    made.fit(Regressor(), regression())
+    assert pickle.loads(pickle.dumps(made)).strategy.plan == made.strategy.plan
+    assert made.strategy.launcher.procs
+
+
 def test_hosted_machines(tmp_path):
     def script(machine):
         fit_and_copy(machine.trainer(**options("saved")), Regressor())

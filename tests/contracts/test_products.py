@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from lightning.pytorch.plugins import HalfPrecision
 from torch import nn
 from torch.testing import assert_close
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -19,6 +20,7 @@ from lightning_dopt.corrections.stiefel import polar
 from lightning_dopt.optim.dion2 import orthonormalize
 from lightning_dopt.outer.isotropic import with_equal_singular_values
 from lightning_dopt.outer.newton_schulz import make_each_isotropic, make_isotropic
+from tests.support.compressors import COMPRESSORS
 from tests.support.device_tools import DEVICE, MARKS, device_ranks
 from tests.support.trainer_tools import flat, on_ranks
 
@@ -87,6 +89,16 @@ def error(name, setting, device="cpu"):
 def test_on_a_cpu(name):
     assert error(name, autocast) == 0
     assert error(name, medium) < 2e-4
+
+
+@pytest.mark.parametrize("compressor", COMPRESSORS, ids=repr)
+def test_every_compressor(compressor):
+    """A thread that encodes during a step of ``bf16-true`` also sees that default dtype."""
+    matrix = torch.randn(96, 64)
+    expected = compressor.roundtrip(matrix)
+    with medium("cpu"), HalfPrecision("bf16-true").forward_context():
+        found = compressor.roundtrip(matrix)
+    assert (found - expected).norm() <= 1e-4 * expected.norm()
 
 
 def errors_on_device(_):

@@ -121,7 +121,7 @@ class BaseStrategy(RankFiles):
     @override
     def __getstate__(self) -> dict[str, Any]:
         """Return the options, the module and its optimizers. The state of a plan is saved in checkpoints only."""
-        state = super().__getstate__()
+        state = _private.without_processes(super().__getstate__())
         if self._unused is None:
             return state
         return self._unused | {name: state[name] for name in self._of_lightning}
