@@ -12,7 +12,7 @@ import logging
 import math
 import statistics
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import Any
@@ -37,6 +37,8 @@ CONTEXT = 8
 MACHINES = (2, 4, 8, 16)
 LENGTHS = (1, 2.5, 6)
 """Of the runs of one machine, in those of the job. Each has a whole schedule."""
+BATCHES = (1, 2, 4, 8)
+"""The numbers of batches that one machine tries to accumulate in a step, for each length."""
 SEEDS = (0, 1)
 FIRST_RATE = 3e-3
 """The search doubles or halves the rate until both neighbors are worse."""
@@ -96,31 +98,40 @@ def ddp(job: Job, machines: int, rate: float, seed: int) -> dict[str, Any]:
     return {"loss": job.validation_loss(model), "seconds": job.steps * Crowd.SECONDS}
 
 
-def _result(method: str, machines: int, length: float, rate: float, seed: int) -> dict[str, Any]:
+def _result(method: str, machines: int, length: float, rate: float, seed: int, batches: int = 1) -> dict[str, Any]:
     name = f"{method} {machines} {length} {rate:g} {seed}"
+    if batches > 1:
+        name += f" with {batches} batches"
     if name not in whole_runs.read(RESULTS):
         train = {"hosted": hosted, "ddp": ddp}[method]
-        found = train(replace(JOB, steps=round(length * JOB.steps)), machines, rate, seed)
+        job = replace(JOB, steps=round(length * JOB.steps / batches), batch_size=batches * JOB.batch_size)
+        found = train(job, machines, rate, seed)
+        found["seconds"] *= batches
         whole_runs.keep(RESULTS, {name: {key: round(value, 4) for key, value in found.items()}})
         print(name, found, flush=True)
     return whole_runs.read(RESULTS)[name]
 
 
-def tuned(method: str, machines: int, length: float = 1) -> tuple[float, list[dict[str, Any]]]:
+def tuned(method: str, machines: int, length: float = 1, batches: int = 1) -> tuple[float, list[dict[str, Any]]]:
     """Return the best learning rate, and its result for each seed."""
+
+    def loss(rate: float) -> float:
+        return float(numpy.nan_to_num(_result(method, machines, length, rate, SEEDS[0], batches)["loss"], nan=math.inf))
+
     rate = FIRST_RATE
-    while (best := min((rate, rate / 2, 2 * rate), key=lambda each: _loss(method, machines, length, each))) != rate:
+    while (best := min((rate, rate / 2, 2 * rate), key=loss)) != rate:
         rate = best
-    return rate, [_result(method, machines, length, rate, seed) for seed in SEEDS]
+    return rate, [_result(method, machines, length, rate, seed, batches) for seed in SEEDS]
 
 
-def _loss(method: str, machines: int, length: float, rate: float) -> float:
-    return float(numpy.nan_to_num(_result(method, machines, length, rate, SEEDS[0])["loss"], nan=math.inf))
+def baseline(length: float, batches: Sequence[int]) -> list[dict[str, Any]]:
+    """Return the results of one machine, with the batch and the learning rate that are best on the first seed."""
+    return min((tuned("hosted", 1, length, count)[1] for count in batches), key=lambda runs: runs[0]["loss"])
 
 
-def sooner(method: str, machines: int) -> list[float]:
+def sooner(method: str, machines: int, batches: Sequence[int] = BATCHES) -> list[float]:
     """Return for each seed how many times as long one machine takes for the same loss; infinite beyond its longest run."""
-    alone = [tuned("hosted", 1, length)[1] for length in LENGTHS]
+    alone = [baseline(length, batches) for length in LENGTHS]
     factors = []
     for seed, run in enumerate(tuned(method, machines)[1]):
         losses = [-runs[seed]["loss"] for runs in alone]
@@ -145,6 +156,7 @@ def _rows() -> Iterator[list[object]]:
         loss = f"{statistics.mean(run['loss'] for run in runs):.3f}"
         factors = [
             _range(sooner("hosted", machines)),
+            _range(sooner("hosted", machines, batches=[1])),
             f"{forecast(machines).speedup:.1f}",
             _range(sooner("ddp", machines)),
         ]
@@ -159,7 +171,8 @@ def table() -> tables.Table:
         "learning rate",
         "loss",
         "times sooner",
-        "forecast",
+        "against an untuned batch",
+        "forecast of that",
         "DDP without a link",
     ]
     command = "python -m benchmarks.hosted.machines"

@@ -17,6 +17,6 @@ def stored_only(monkeypatch):
 
 
 def test_more_machines_reach_a_loss_sooner_and_the_forecast_is_within_a_fifth(stored_only):
-    measured = [statistics.mean(machines.sooner("hosted", count)) for count in machines.MACHINES]
+    measured = [statistics.mean(machines.sooner("hosted", count, batches=[1])) for count in machines.MACHINES]
     assert measured == sorted(measured)
     assert [machines.forecast(count).speedup for count in machines.MACHINES] == pytest.approx(measured, rel=0.2)
