@@ -183,7 +183,7 @@ NEWEST ?= .venv-newest
 newest:  ## a slice of the suite on the newest versions that pyproject.toml admits; PYTHON=... chooses the interpreter
 	test -x $(NEWEST)/bin/python || $(PYTHON) -m venv $(NEWEST)
 	$(NEWEST)/bin/python $(INSTALL) --upgrade uv
-	$(NEWEST)/bin/python -m uv pip install -q --upgrade -e '.[recipes,finetune,quantize,sites,report,test]'
+	$(NEWEST)/bin/python -m uv pip install -q --upgrade -e '.[recipes,finetune,quantize,sites,split,report,test]'
 	$(NEWEST)/bin/python --version
 	$(NEWEST)/bin/python -m pip list | grep -E '^(torch|lightning|transformers|peft|jsonargparse) '
 	OMP_NUM_THREADS=1 $(NEWEST)/bin/python $(PYTEST) -q $(PARALLEL) $(FRAGILE) $(ON_DEVICES) $(call files,qlora readme) \

@@ -194,6 +194,9 @@ def fit_with(machine, kinds, plan):
     if kind != "cpu":
         gpu().set_capacity(2**34)
         torch.ops.far.races()
+        # A device divides before it sums the magnitudes for a scale, and that last bit can tip a later rounding.
+        means = dopt.Sign._means
+        dopt.Sign._means = lambda *arguments: means(*arguments[:-1], True)
     if kind == "rounds otherwise":
 
         def unfused(tensor, other, alpha=1):
@@ -231,7 +234,6 @@ def test_the_place_of_the_state_does_not_change_the_model(device, tmp_path, plan
         assert findings(first) == set()
         torch.testing.assert_close(first.result, second.result, rtol=0, atol=0)
         models.append(read_model(str(tmp_path / name / "objects"))["state_dict"])
-    # A device sums the magnitudes for a message's scale in another order.
     torch.testing.assert_close(*models, rtol=0, atol=1e-6)
 
 

@@ -102,8 +102,8 @@ def with_callback(name, folder):
         enable_progress_bar=name == "Progress",
         enable_checkpointing=True,
     )
-    if name in ("Diff2", "Teleport"):  # which need SGD and ReLU
-        made.fit(Regressor(lambda: nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 1))), regression(240))
+    if name in ("Diff2", "Teleport"):  # which need SGD, one batch in an epoch, and ReLU
+        made.fit(Regressor(lambda: nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 1))), regression(8))
     else:
         made.fit(Classifier(norm=False), loader(60), loader(2, seed=1))
     copies_of(made)
