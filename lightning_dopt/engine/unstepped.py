@@ -39,7 +39,7 @@ def without_optimizer(parameters: Mapping[str, Tensor], optimizers: Sequence[Opt
     return set()
 
 
-def has_been_stepped(parameter: Tensor, optimizer: Optimizer) -> bool:
+def _has_been_stepped(parameter: Tensor, optimizer: Optimizer) -> bool:
     """Return whether a gradient or a state shows that. Adagrad has states before its first step."""
     if parameter.grad is not None:
         return True
@@ -86,6 +86,8 @@ class UnsteppedWeights:
         self.changed: set[str] = set()
         """The weights that the user's code has changed or replaced, before their first gradient or while they were left out."""
         self._tensors = {name: p for name, p in parameters().items() if p.requires_grad}
+        self._retired: set[int] = set()
+        """The replaced tensors that an optimizer keeps alive, and has never stepped."""
         self._with_gradient: set[str] = set()
         self._growing: set[str] = set()
         """The weights in no optimizer with a gradient that has outlasted a batch."""
@@ -150,19 +152,30 @@ class UnsteppedWeights:
         """Follow weights that were replaced, or have got a gradient without a backward pass."""
         if not self.is_open:
             return
-        present = self._parameters()
         owners = _owners(self._optimizers())
-        for name in present.keys() & {*self._hooks, *self.left_out}:
-            tensor = present[name]
-            if tensor is not self._tensors[name] and tensor.requires_grad:
+        for name in list(self._hooks):
+            tensor = self._tensors[name]
+            if id(tensor) in owners and _has_been_stepped(tensor, owners[id(tensor)]):
                 self.note_gradients([name])
-                self._tensors[name] = tensor
-                self._hooks[name] = self._hook(name)
-                # A new layer that comes with its optimizer is no copy.
-                if id(tensor) not in owners:
-                    self.changed.add(name)
-            if id(tensor) in owners and name in self._hooks and has_been_stepped(tensor, owners[id(tensor)]):
-                self.note_gradients([name])
+        present = self._parameters()
+        names = present.keys() & {*self._hooks, *self.left_out}
+        replaced = [name for name in names if present[name] is not self._tensors[name] and present[name].requires_grad]
+        if replaced:
+            self._retired |= self.never_stepped() & owners.keys() & {id(self._tensors[name]) for name in replaced}
+        for name in replaced:
+            self._watch(name, present[name])
+            # A new layer that comes with its optimizer is no copy.
+            if id(present[name]) not in owners:
+                self.changed.add(name)
+
+    def _watch(self, name: str, tensor: Tensor) -> None:
+        self.note_gradients([name])
+        self._tensors[name] = tensor
+        self._hooks[name] = self._hook(name)
+
+    def never_stepped(self) -> set[int]:
+        """Return the identities of the tensors that are idle or left out, and of those that these have replaced."""
+        return self._retired | {id(self._tensors[name]) for name in self.left_out | self.idle()}
 
     # ------------------------------------------------------------------ changes
 
@@ -215,7 +228,10 @@ class UnsteppedWeights:
         return self._wanted() != self.left_out
 
     def report(self) -> Report:
-        """Return what this rank has seen, as plain data."""
+        """Return what this rank has seen, as plain data. New and unfrozen weights are watched from now on."""
+        for name, tensor in self._parameters().items():
+            if tensor.requires_grad and name not in self._tensors:
+                self._watch(name, tensor)
         self.follow_module()
         return sorted(self._hooks), sorted(self.changed)
 

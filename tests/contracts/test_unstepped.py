@@ -156,6 +156,29 @@ def test_a_target_in_the_optimizer_is_left_out_once_it_is_set(ranks, loop, name,
     assert torch.equal(*ranks(on_rank, 2, in_optimizer, loop, name, update, optimizer))
 
 
+class WithBaseline(Regressor):
+    """Copies its network after each validation, when SGD has neither states nor gradients."""
+
+    def __init__(self, from_start):
+        super().__init__()
+        self.baseline = deepcopy(self.net) if from_start else None
+
+    def on_train_epoch_end(self):
+        self.baseline = deepcopy(self.net)
+
+    def configure_optimizers(self):
+        return sgd([{"params": [weight]} for weight in self.parameters()])
+
+
+def with_baseline(from_start):
+    assert all(name.startswith("net.") for name in with_trainer(plans.gossip(), WithBaseline(from_start)).parameters)
+
+
+@pytest.mark.parametrize("from_start", [True, False])
+def test_a_baseline_may_be_replaced_between_epochs(ranks, from_start):
+    ranks(on_rank, 2, with_baseline, from_start)
+
+
 def resumed(folder):
     first, second, third, fourth = (WithTarget("copy", in_optimizer=True) for _ in range(4))
     with_trainer(plans.slow_link(4), first, callbacks=[ModelCheckpoint(folder, "saved", every_n_train_steps=30)])

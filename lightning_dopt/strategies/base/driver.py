@@ -20,7 +20,7 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.engine.masked_gradients import EVERY
 from lightning_dopt.engine.padding import PaddingRows
 from lightning_dopt.engine.placement import Offload
-from lightning_dopt.engine.unstepped import UnsteppedWeights, has_been_stepped, without_optimizer
+from lightning_dopt.engine.unstepped import UnsteppedWeights, without_optimizer
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import pinned_parameters
 from lightning_dopt.lightning import LightningModule, _private, rank_zero_info
@@ -117,7 +117,7 @@ class LoopDriver:
 
     def _connect(self) -> None:
         inner = self.loop.optimizers
-        self.index: OptimizerIndex = OptimizerIndex(self.module, inner, self._clock, self.unstepped.left_out)
+        self.index: OptimizerIndex = OptimizerIndex(self.module, inner, self._clock, self.unstepped)
         self.engine: Engine = self._make(self.index)
         self.engine.shares_start = False  # the strategy shares the first weights, with the buffers
         self.padding = PaddingRows(self.module, self.engine)
@@ -197,13 +197,9 @@ class LoopDriver:
             ValueError: an optimizer has such a parameter; the replicas would train it apart.
         """
         known = {id(p) for p in self.index.trainable.values()}
-        optimizers = self.index.optimizers
-        new = [(p, each) for each in optimizers for p in parameters_of(each) if p.requires_grad and id(p) not in known]
-        if new and (left_out := self.unstepped.left_out):
-            # The optimizer also keeps the tensors of a copy that the user's code has replaced.
-            names = {id(p): name for name, p in self.module.named_parameters()}
-            new = [(p, each) for p, each in new if names.get(id(p)) not in left_out and has_been_stepped(p, each)]
-        if new:
+        held = {id(p) for optimizer in self.index.optimizers for p in parameters_of(optimizer) if p.requires_grad}
+        new = held - known
+        if new and not new <= self.unstepped.never_stepped():
             raise RefusalError(
                 f"{owner}: other parameters are trainable than at the start, and the plan would not synchronize them; train "
                 "each phase in a fit of its own"

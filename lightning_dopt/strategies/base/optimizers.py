@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 
 from lightning_dopt.engine.inner import state_tensor
-from lightning_dopt.engine.unstepped import has_been_stepped
+from lightning_dopt.engine.unstepped import UnsteppedWeights
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 
@@ -23,14 +21,14 @@ class OptimizerIndex:
         module: The module.
         optimizers: Its optimizers, in order.
         clock: Index of the optimizer that defines the step count.
-        left_out: Names of parameters that do not count as trainable; see :mod:`lightning_dopt.engine.unstepped`.
+        unstepped: Knows the parameters that do not count as trainable.
 
     Raises:
         ValueError: no optimizer with that index, nothing to train, or optimizers that cannot work here.
     """
 
     def __init__(
-        self, module: nn.Module, optimizers: list[Optimizer], clock: int, left_out: Collection[str] = ()
+        self, module: nn.Module, optimizers: list[Optimizer], clock: int, unstepped: UnsteppedWeights | None = None
     ) -> None:
         self.trainable: dict[str, Tensor] = {n: p for n, p in module.named_parameters() if p.requires_grad}
         self.optimizers = optimizers
@@ -43,8 +41,10 @@ class OptimizerIndex:
             raise RefusalError(
                 "LBFGS evaluates the loss a different number of times on each rank; use another optimizer"
             )
-        if not self._replace_stale():
-            self.trainable = {name: p for name, p in self.trainable.items() if name not in left_out}
+        if unstepped is None:
+            self._replace_stale(set())
+        elif not self._replace_stale(unstepped.never_stepped()):
+            self.trainable = {name: p for name, p in self.trainable.items() if name not in unstepped.left_out}
         # Groups are kept by index, because restoring an optimizer replaces the groups themselves.
         self._places: dict[int, tuple[Optimizer, int]] = {}
         for optimizer in optimizers:
@@ -57,14 +57,12 @@ class OptimizerIndex:
             self.groups.append([names[id(p)] for p in parameters_of(optimizer) if id(p) in names])
         self._check_disjoint()
 
-    def _replace_stale(self) -> bool:
+    def _replace_stale(self, never_stepped: set[int]) -> bool:
         """Give an optimizer with replaced layers all trainable parameters, and return whether one needed that."""
-        present = {id(p) for p in self.trainable.values()}
+        # `self.parameters()` also puts a baseline into the optimizer, which may be replaced freely.
+        present = {id(p) for p in self.trainable.values()} | never_stepped
         for optimizer in self.optimizers:
             stale = [p for p in parameters_of(optimizer) if p.requires_grad and id(p) not in present]
-            if stale and any(has_been_stepped(p, optimizer) for p in parameters_of(optimizer)):
-                # The others are a copy of the network, such as a baseline, that only `self.parameters()` has put there.
-                stale = [p for p in stale if has_been_stepped(p, optimizer)]
             if not stale:
                 continue
             if len(self.optimizers) > 1 or len(optimizer.param_groups) > 1 or optimizer.state:
