@@ -22,12 +22,12 @@ from lightning_dopt.corrections.base import Correction
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import FromOptimizer, Outer
 from lightning_dopt.outer.shaping import Message, Sender, Shaping
-from lightning_dopt.sync import checks
+from lightning_dopt.sync import checks, two_levels
 from lightning_dopt.sync.apply import Apply, Blocking
 from lightning_dopt.sync.schedules import Every, When
 from lightning_dopt.sync.transport import Transport, is_plain
 from lightning_dopt.sync.what import What, what_of
-from lightning_dopt.topology import Complete
+from lightning_dopt.topology import Complete, Sites
 from lightning_dopt.topology.base import Topology
 
 __all__ = ["OnNonfinite", "Plan", "Signal", "Sync"]
@@ -217,6 +217,11 @@ class Plan(Part):
         checks.check_last_round(self)
         self.fit_link = check_flag("Plan", "fit_link", fit_link)
         checks.check_fit_link(self)
+        if self.has_one_sender and (self.within == 1 or not all(s.topology.one_sender for s in self.syncs[1:])):
+            raise RefusalError("Hierarchical(one_sender=True): needs equal ranks; use within= or Plan.across_machines")
+        self._as_corrected()._check_corrections()
+
+    def _check_corrections(self) -> None:
         for correction in self.corrections:
             if correction.directs:
                 checks.check_directing(self.syncs, correction)
@@ -262,6 +267,43 @@ class Plan(Part):
         changes = {name: value for name, value in options.items() if value not in (None, getattr(self, name))}
         return self._with(**changes) if changes else self
 
+    def across_machines(self, within: int) -> Plan:
+        """Return this plan between machines, as in ``plans.gossip().across_machines(8)``.
+
+        Every ``within`` consecutive ranks average their gradients in each step, and so train one replica with ``within`` times the
+        batch. Topologies, codecs and corrections act between these replicas, and a machine sends each message once.
+
+        Raises:
+            ValueError: the plan cannot run so.
+        """
+        if check_int("Plan.across_machines", "within", within, 1) in (1, self.within):
+            return self
+        mean = Sync(what="gradients", topology=Sites(within))
+        return self._with(syncs=[mean, *two_levels.across(self, within)])
+
+    @property
+    def within(self) -> int:
+        """The number of consecutive ranks that form one replica; see :meth:`across_machines`."""
+        return two_levels.ranks_per_replica(self.syncs)
+
+    @property
+    def has_one_sender(self) -> bool:
+        """Whether the ranks of each machine act as one rank, so that corrections get the mean of their gradients."""
+        return any(sync.topology.one_sender for sync in self.syncs)
+
+    def between_replicas(self) -> Plan:
+        """Return the plan as its replicas see it, which undoes :meth:`across_machines`."""
+        if self.within == 1:
+            return self
+        between = copy.copy(self)
+        between.syncs = [two_levels.between_machines(sync) for sync in self.syncs[1:]]
+        between.shard_outer = False
+        return between
+
+    def _as_corrected(self) -> Plan:
+        """Return the plan as its corrections see it."""
+        return self.between_replicas() if self.has_one_sender else self
+
     def _with(self, **changes: Any) -> Plan:
         names = [parameter.name for parameter in Plan._parameters()]
         return Plan(**{name: getattr(self, name) for name in names} | changes)
@@ -288,6 +330,8 @@ class Plan(Part):
 
     def labels(self) -> list[str]:
         """Return a unique name for each sync; repeated labels are numbered."""
+        if self.has_one_sender:
+            return ["gradients/site", *self.between_replicas().labels()]
         seen: dict[str, int] = {}
         names = []
         for sync in self.syncs:
@@ -310,6 +354,11 @@ class Plan(Part):
             ValueError: it does not; the message has the reason.
         """
         check_int("Plan.check", "n", n, 1)
+        if self.has_one_sender:
+            if n % self.within:
+                raise RefusalError(f"within={self.within}: must divide the world size {n}")
+            self.between_replicas().check(n // self.within)
+            return
         for correction in self.corrections:
             correction.check_size(self, n)
         mixes_parameters = any(s.what.slot == "parameters" for s in self.syncs)
@@ -362,6 +411,9 @@ class Plan(Part):
 
     def sync_seed(self, index: int) -> int:
         """Return the seed of random codecs for sync number ``index``."""
+        if self.has_one_sender:
+            # The machines draw what single ranks would. The mean within them draws nothing.
+            index = max(index - 1, 0)
         return key(self.seed, index)
 
 

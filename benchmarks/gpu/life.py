@@ -111,6 +111,11 @@ def _trainer(place: Place, row: Row, *more: L.Callback) -> L.Trainer:
         layout = {"devices": 1, "num_nodes": 1}
     elif place.shares:
         options["process_group_backend"] = "gloo"
+    elif row.nodes > 1 and place.accelerator != "cuda":
+        # Real nodes on one machine would share GPUs, which NCCL refuses. There, `within` alone makes the two levels.
+        devices = place.size // row.nodes
+        os.environ.update(NODE_RANK=str(place.rank // devices), LOCAL_RANK=str(place.rank % devices))
+        layout = {"devices": devices, "num_nodes": row.nodes}
     if row.strategy == "sites":
         options["url"] = place.folder / "run"
     if isinstance(row.strategy, str):

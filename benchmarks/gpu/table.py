@@ -43,6 +43,7 @@ class Row:
         ignored: Beginnings of the names of metrics that are not compared.
         restarts: Whether the run to compare with is stopped and resumed, too: on the CPU already, that changes the result.
         poisson: Whether batches are drawn by a ``PoissonSampler``.
+        nodes: The machines that the ranks stand for.
     """
 
     strategy: str | type
@@ -59,6 +60,7 @@ class Row:
     ignored: tuple[str, ...] = ()
     restarts: bool = False
     poisson: bool = False
+    nodes: int = 1
 
 
 def _plan(plan: dopt.Plan, **more: Any) -> Row:
@@ -150,6 +152,10 @@ CALLBACKS: dict[str, Row] = {
 """By the names in ``lightning_dopt.callbacks``."""
 
 OPTIONS: dict[str, Row] = {
+    "gossip, two nodes of two": Row("gossip", {"order": "awc", "within": 2}, ranks=4, nodes=2),
+    "compressed_ddp, two nodes of two": Row("compressed_ddp", {"within": 2}, ranks=4, nodes=2),
+    "tracking, two nodes of two": Row("gossip", {"correction": "gradient_tracking", "within": 2}, ranks=4, nodes=2),
+    "local_sgd, two nodes of two": Row("local_sgd", _ROUNDS | {"within": 2}, ranks=4, nodes=2, alone=True),
     "one rank": Row("diloco", _ROUNDS, ranks=1),
     "streaming DiLoCo": _plan(plans.streaming_diloco(4, 2, 1), steps=12, seeded=True),
     "slow_link with fitted rounds": Row("slow_link", _VIRTUAL_CLOCK, seeded=True),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
 from lightning_dopt._earlier import formats, table
@@ -111,6 +111,36 @@ def adapting(plan: T) -> T:
     return cast(T, earlier)
 
 
+def by_rank(plan: T) -> T:
+    """Return a plan in which each rank sends its own copy over a sparse ``Hierarchical``; the same object without one."""
+
+    def is_in_two_levels(topology: Any) -> bool:
+        return not (topology.between.complete or topology.one_sender or topology.sends_by_rank)
+
+    return _with_hierarchies(plan, is_in_two_levels, sends_by_rank=True)
+
+
+def _in_shares(plan: T) -> T:
+    """``diloco`` and ``slow_link`` with ``within`` divided their messages into shares with any codec."""
+    return _with_hierarchies(plan, lambda topology: topology.one_sender and topology.complete, one_sender=False)
+
+
+def _with_hierarchies(plan: Any, applies: Callable[[Any], bool], **attributes: Any) -> Any:
+    """Return a plan with other attributes in some of its ``Hierarchical`` topologies; the same object if it has none."""
+    if not isinstance(plan, resolve("plan:Plan")):
+        return plan
+    hierarchical = resolve("topology:Hierarchical")
+    chosen = [k for k, sync in enumerate(plan) if isinstance(sync.topology, hierarchical) and applies(sync.topology)]
+    if not chosen:
+        return plan
+    earlier = copy.copy(plan)
+    earlier.syncs = [copy.copy(sync) for sync in plan]
+    for k in chosen:
+        topology = earlier.syncs[k].topology = copy.copy(plan.syncs[k].topology)
+        vars(topology).update(attributes)
+    return earlier
+
+
 def as_begun(stored: Any, version: int, component: T) -> T | None:
     """Return the component that a stored run had, if this call made it; ``None`` if the run had another one.
 
@@ -121,7 +151,7 @@ def as_begun(stored: Any, version: int, component: T) -> T | None:
         version: The format of the release in which the run began.
         component: As this run has made it.
     """
-    for candidate in (of_format(version, component), component):
+    for candidate in (of_format(version, component), component, of_format(version, _in_shares(component))):
         if any(difference(stored, form, "it") is None for form in (candidate, adapting(candidate))):
             return candidate
     return None

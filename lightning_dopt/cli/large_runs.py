@@ -51,7 +51,11 @@ _BY_FORMULA = (
 
 
 def formula_instead(
-    asked: Request, link: Link | Sequence[Link], seconds: float | Sequence[float] = 0.0, peer: Plan | None = None
+    asked: Request,
+    link: Link | Sequence[Link],
+    seconds: float | Sequence[float] = 0.0,
+    peer: Plan | None = None,
+    shares_links: bool = False,
 ) -> ClosedForm | None:
     """Return the closed form of a run that is too large to follow at once; ``None`` if it is to be followed.
 
@@ -60,6 +64,7 @@ def formula_instead(
         link: One for all ranks, or one for each.
         seconds: Duration of a step, for all ranks or for each.
         peer: A plan that will be forecast for comparison.
+        shares_links: Whether several ranks have one link, of which the formula knows nothing.
 
     Raises:
         ValueError: the run is beyond :mod:`lightning_dopt.files.limits`, or the plan does not suit the world size.
@@ -79,7 +84,7 @@ def formula_instead(
         return None
     by_rate = asked.given.get("lr") is None  # a schedule that reads the learning rate has no fixed one
     steady = by_rate and not any(_warms_up(sync, steps) for sync in plan)
-    formula = closed_form(plan, n, shapes, link, seconds) if steady else None
+    formula = closed_form(plan, n, shapes, link, seconds) if steady and not shares_links else None
     if formula is not None:
         return formula
     if count > limits.FORECAST_EVENTS:

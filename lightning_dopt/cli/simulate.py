@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import random
 from collections.abc import Sequence
 from dataclasses import replace
 from statistics import NormalDist
+from typing import cast
 
 import torch
 
+from lightning_dopt import plans
+from lightning_dopt.cli import names
 from lightning_dopt.cli.adapters import adapters, add_adapters
 from lightning_dopt.cli.large_runs import LEFT_OUT, formula_instead
 from lightning_dopt.cli.methods import Request, method_parser, request
 from lightning_dopt.cli.named_model import add_named_model, named_model, needs, wants_needs
-from lightning_dopt.cli.parsers import OneLine
+from lightning_dopt.cli.parsers import OneLine, count
 from lightning_dopt.cli.store import add_store, simulate_store
 from lightning_dopt.comm import Link
 from lightning_dopt.engine.forecast import Forecast, forecast
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form
 from lightning_dopt.engine.forecast.means import site_size
 from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.strategies.base.replicas import Replicas
 from lightning_dopt.sync.what import Gradients
-from lightning_dopt.topology import Complete, Hierarchical
 from lightning_dopt_command.errors import BadInputError
 from lightning_dopt_command.units import as_bytes, as_seconds, model_size
 
@@ -31,6 +35,7 @@ def simulate(arguments: Sequence[str]) -> str:
     """``dopt simulate``."""
     name, parser = method_parser("simulate", arguments)
     _add_options(parser)
+    _add_machines(parser, name)
     add_store(parser)
     add_adapters(parser)
     add_named_model(parser)
@@ -42,12 +47,41 @@ def simulate(arguments: Sequence[str]) -> str:
     if memory and given.memory is not None:
         raise BadInputError("--memory with --lora: needs --model_name instead of --parameters")
     asked = replace(asked, model=model)
+    if not given.store:
+        asked = replace(asked, plan=_on_machines(asked, arguments))
     costs = simulate_store(asked.plan, model.shapes, asked.given) if asked.given.store else comparison(asked)
     return "\n".join([costs, *memory])
 
 
+def _add_machines(parser: OneLine, name: str) -> None:
+    parser.add_argument(
+        "--devices",
+        type=count,
+        help="ranks per machine, which share --mbit; the method gets the defaults that its name has on several machines",
+    )
+    if "within" not in inspect.signature(plans.published()[name]).parameters:
+        parser.add_argument("--within", type=count, help="ranks that form one replica, and by default one machine")
+
+
+def _on_machines(asked: Request, arguments: Sequence[str]) -> Plan:
+    """Return the plan that the method's name would run on the given machines."""
+    given = asked.given
+    within = None
+    if any(word.startswith("--within=") for word in names.options(arguments)):
+        within = asked.options.get("within", given.get("within"))
+    replicas = Replicas.of_name(asked.name, asked.name, cast(int | None, within))
+    if asked.options.get("order") is not None:
+        replicas.overlaps = False
+    plan = replicas.fixed(asked.plan)
+    if given.devices is None:
+        return plan
+    if given.devices < 1 or given.n % given.devices:
+        raise BadInputError(f"--devices={given.devices}: must divide the {given.n} ranks")
+    return replicas.arrange(plan, given.n // given.devices, given.devices)
+
+
 def _add_options(parser: OneLine) -> None:
-    parser.add_argument("--mbit", type=float, default=0.0, help="bandwidth per rank in Mbit/s, 0 for unlimited")
+    parser.add_argument("--mbit", type=float, default=0.0, help="bandwidth per machine in Mbit/s, 0 for unlimited")
     parser.add_argument("--ms", type=float, default=0.0, help="one-way latency in milliseconds")
     parser.add_argument("--step_seconds", type=float, default=0.1, help="seconds of one inner step on the median rank")
     parser.add_argument(
@@ -81,12 +115,11 @@ def comparison(asked: Request) -> str:
         gradients = {name: (math.ceil(math.prod(shape) / 2),) for name, shape in gradients.items()}
     # One message: buckets overlap with backward, which the virtual clock does not model, so their latencies would be unfair.
     plain = Plan([Sync(what=Gradients(bucket_mb=0))])
-    site = site_size(asked.plan)
-    has_sites = 1 < site < n
-    if has_sites:
-        plain = Plan([Sync(what=Gradients(bucket_mb=0), topology=Hierarchical(site, Complete()))])
+    devices = asked.given.get("devices") or max(asked.plan.within, site_size(asked.plan))
+    if devices >= n:
+        devices = 1
     head = f"{model_size(model.shapes)}, {n} ranks, {steps} steps of {_span(seconds)}, {_speed(links)}"
-    formula = formula_instead(asked, link, seconds, plain)
+    formula = formula_instead(asked, link, seconds, plain, shares_links=devices > 1)
     if formula is not None:
         of_every = closed_form(plain, n, gradients, link, seconds)
         assert of_every is not None
@@ -94,7 +127,7 @@ def comparison(asked: Request) -> str:
         if wants_needs(asked.given):
             lines += needs(forecast(asked.plan, n, model.shapes, 1, dtype=dtype), model.shapes, asked.given)
         return "\n".join(lines)
-    every = forecast(plain, n, gradients, steps, link, seconds, model.buffers, inside_sites=not has_sites)
+    every = forecast(plain, n, gradients, steps, link, seconds, model.buffers, devices=devices)
     rate = None if lr is None else lambda t: 0.5 * lr * (1.0 + math.cos(math.pi * t / steps))
     validate_every = asked.given.get("validate_every", 0)
     mine = forecast(
@@ -109,23 +142,21 @@ def comparison(asked: Request) -> str:
         rate,
         validate_every=validate_every,
         evaluate="auto",
-        inside_sites=not has_sites,
+        devices=devices,
     )
-    lines = [head, "", *_table(asked.name, mine, every), *_alone(n, steps, seconds)]
-    if has_sites:
-        lines += [
-            "",
-            f"only bytes between machines count; each of a machine's {site} ranks sends this much, at the given bandwidth",
-        ]
+    lines = [head, "", *_table(asked.name, mine, every, devices), *_alone(n // devices, steps, seconds)]
+    if devices > 1:
+        lines += ["", f"only bytes between machines count; the {devices} ranks of a machine share the given bandwidth"]
     if wants_needs(asked.given):
         lines += needs(mine, model.shapes, asked.given)
     if mine.rung is not None:
         lines += ["", f"{asked.name} ends with {mine.rung}"]
-    formula = closed_form(asked.plan, n, model.shapes, link, seconds) if not model.buffers and lr is None else None
+    has_formula = not model.buffers and lr is None and devices == 1
+    formula = closed_form(asked.plan, n, model.shapes, link, seconds) if has_formula else None
     if formula is not None:
         costs = f"{as_bytes(formula.bytes_per_step)} and {as_seconds(formula.seconds_per_step)} per step"
         lines += ["", f"closed formula, in the long run: {costs}"]
-    return "\n".join([*lines, *_verdict(mine, every)])
+    return "\n".join([*lines, *_verdict(mine, every, devices)])
 
 
 def _share(asked: Request, option: str) -> float:
@@ -153,14 +184,25 @@ def spread(median: float, sigma: float, n: int, seed: int = 0) -> float | list[f
     return random.Random(seed).sample(times, n)
 
 
-def _table(name: str, mine: Forecast, every: Forecast) -> list[str]:
+def _sent(cost: Forecast, devices: int) -> tuple[int, int]:
+    """Return the bytes that leave a machine for the syncs, and for the means of replicas."""
+    if devices > 1:
+        return cost.machine_bytes, cost.machine_mean_bytes
+    return max(cost.bytes), cost.mean_bytes
+
+
+def _table(name: str, mine: Forecast, every: Forecast, devices: int) -> list[str]:
     both = (mine, every)
+    sent = [_sent(cost, devices) for cost in both]
     rows = [
         ("", [name, "all-reduce every step"]),
-        ("bytes per rank", [as_bytes(cost.total_bytes) for cost in both]),
-        ("  means of replicas", [as_bytes(cost.mean_bytes) for cost in both]),
-        ("  syncs per step", [as_bytes(cost.bytes_per_step) for cost in both]),
-        ("  largest step", [as_bytes(cost.peak_step_bytes) for cost in both]),
+        ("bytes per machine" if devices > 1 else "bytes per rank", [as_bytes(sum(parts)) for parts in sent]),
+        ("  means of replicas", [as_bytes(means) for _, means in sent]),
+        ("  syncs per step", [as_bytes(syncs / mine.steps) for syncs, _ in sent]),
+    ]
+    if devices == 1:
+        rows.append(("  largest step", [as_bytes(cost.peak_step_bytes) for cost in both]))
+    rows += [
         ("time", [as_seconds(cost.total_seconds) for cost in both]),
         ("  of it waiting", [as_seconds(cost.stall_s + cost.mean_seconds) for cost in both]),
         ("  per step", [as_seconds(cost.total_seconds / cost.steps) for cost in both]),
@@ -199,11 +241,12 @@ def _by_formula(name: str, steps: int, mine: ClosedForm, every: ClosedForm, alon
     return [*lines, "", f"{every.bytes_per_step / mine.bytes_per_step:.4g} times fewer bytes{faster}"]
 
 
-def _verdict(mine: Forecast, every: Forecast) -> list[str]:
-    sent, others = mine.total_bytes, every.total_bytes
+def _verdict(mine: Forecast, every: Forecast, devices: int) -> list[str]:
+    syncs, means = _sent(mine, devices)
+    sent, others = syncs + means, sum(_sent(every, devices))
     if not others:
         return []
-    if not max(mine.bytes):
+    if not syncs:
         return [
             "",
             f"nothing is sent in {mine.steps} steps: raise --steps, or make rounds more frequent, as with --sync_every",

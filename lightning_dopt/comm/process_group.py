@@ -119,6 +119,7 @@ class ProcessGroupWorld(PointToPoint):
             )
         super().__init__(rank, size, clock, links)
         self.timeout = timeout
+        self.has_parts = size == dist.get_world_size() and links is None
         if group is None:
             group = _new_group(None, timeout, backend)
         # Torch returns a group only to its members, and every rank is one.
@@ -153,7 +154,7 @@ class ProcessGroupWorld(PointToPoint):
 
     @override
     def _make_part(self, rows: Sequence[Sequence[int]]) -> ProcessGroupWorld:
-        if self.size != dist.get_world_size() or self.links is not None:
+        if not self.has_parts:
             raise RefusalError(
                 "ProcessGroupWorld: sites need all processes and on_lost_peer='end' without patience; use topology=Complete()"
             )
@@ -208,8 +209,8 @@ class ProcessGroupWorld(PointToPoint):
             ranks: The global rank that each work waits for, if that is known.
         """
         done = 0.0
-        if self.clock is not None:
-            done = self.clock.post(0.0 if self.fast else seconds)
+        if self.clock is not None and not self.fast:
+            done = self.clock.post(seconds)
         pending = PendingWork(self, [], result, label, peers, done, keep)
         travel = self.travel_of(label)
         try:
@@ -331,7 +332,7 @@ class ProcessGroupWorld(PointToPoint):
     def all_reduce(self, tensor: Tensor, label: str, *, overhead: bool = False) -> Pending:
         if self._via_rank_zero:
             return self._reduce_via_rank_zero(tensor, torch.Tensor.add_, label, overhead)
-        self.ledger.count(label, self._reduce_bytes(tensor), overhead, latencies=2 * (self.size - 1))
+        self._count_in_ring(label, self._reduce_bytes(tensor), overhead, latencies=2 * (self.size - 1))
         return self._reduce(tensor, dist.ReduceOp.SUM, label, self._all_reduce_seconds(tensor.nbytes))
 
     @override
@@ -340,7 +341,7 @@ class ProcessGroupWorld(PointToPoint):
             return self._reduce_via_rank_zero(tensor, _maximum_, label, True)
         if self._sends_directly:
             return self._max_at_once(tensor, label)
-        self.ledger.sent(label, 0, self._reduce_bytes(tensor))
+        self._count_in_ring(label, self._reduce_bytes(tensor), overhead=True)
         return self._reduce(tensor, dist.ReduceOp.MAX, label, 0.0)
 
     @property
@@ -352,6 +353,7 @@ class ProcessGroupWorld(PointToPoint):
         sent = to_host(tensor)
         others = [j for j in range(self.size) if j != self.rank]
         self.ledger.sent(label, 0, flag_bytes(tensor.nbytes, self.size))
+        self._count_crossing(dict.fromkeys(others, tensor.nbytes))
         received = [torch.empty_like(sent) for _ in others]
         tag = self.next_tag()
 
@@ -376,10 +378,24 @@ class ProcessGroupWorld(PointToPoint):
         nbytes = all_gather_bytes(payload.nbytes, self.size)
         if self._partial and not self.contributes:
             nbytes = 0
-        self.ledger.count(label, nbytes, overhead, latencies=self.size - 1)
+        self._count_in_ring(label, nbytes, overhead, latencies=self.size - 1)
         if self._by_host(payload):
             return PendingCopy(self._gather(to_host(payload), label), lambda out: out.to(payload.device))
         return self._gather(payload, label)
+
+    @override
+    def broadcast(self, tensor: Tensor, label: str) -> Pending:
+        is_last = self.rank == self.size - 1
+        self._count_in_ring(label, 0 if is_last else tensor.nbytes, overhead=True)
+        sent = to_host(tensor) if self._by_host(tensor) else tensor
+
+        def start() -> list[Any]:
+            return [dist.broadcast(sent, self._global(0), group=self.group, async_op=True)]
+
+        pending = self._start(start, lambda: sent, label, f"rank(s) {self._global(0)}", 0.0, keep=sent)
+        if sent is tensor:
+            return pending
+        return PendingCopy(pending, tensor.copy_)
 
     @override
     def gather_messages(
@@ -394,6 +410,7 @@ class ProcessGroupWorld(PointToPoint):
         self.ledger.sent(label, all_gather_bytes(payload.nbytes, self.size), 0, self.size - 1)
         # Each rank sends to a different rank first.
         others = [(self.rank + k) % self.size for k in range(1, self.size)]
+        self._count_crossing(dict.fromkeys(others, payload.nbytes))
         received = boxes(dict.fromkeys(others, payload.nbytes))
         tag = self.next_tag()
         rows = [received.get(j, payload) for j in range(self.size)]
@@ -472,6 +489,7 @@ class ProcessGroupWorld(PointToPoint):
     ) -> Pending:
         nbytes = sum(t.nbytes for t in send.values())
         self.ledger.sent(label, nbytes)
+        self._count_crossing({j: t.nbytes for j, t in send.items()})
         self.ledger.neighbors.update({self._global(j): t.nbytes for j, t in send.items()})
         device = next((t.device for t in send.values()), torch.device("cpu"))
         boxes = {}
@@ -488,7 +506,7 @@ class ProcessGroupWorld(PointToPoint):
         # One batch: with NCCL, separate sends and receives of two neighbors could wait for each other.
         ops = [dist.P2POp(dist.irecv, box, self._global(j), self.group, tag) for j, box in boxes.items()]
         ops += [dist.P2POp(dist.isend, t, self._global(j), self.group, tag) for j, t in sorted(send.items())]
-        peers = f"rank(s) {', '.join(map(str, sorted({*send, *receive})))}"
+        peers = f"rank(s) {', '.join(str(self._global(j)) for j in sorted({*send, *receive}))}"
         ranks = [self._global(j) for j in (*boxes, *sorted(send))]
 
         def start() -> list[Any]:

@@ -97,6 +97,9 @@ class SimulatedWorld(World):
     Sums are computed in ascending order of the ranks, so that results are reproducible.
     """
 
+    has_parts = True
+    can_block = False
+
     def __init__(
         self, network: _Network, rank: int, size: int, clock: LinkClock | None, links: Links | None = None
     ) -> None:
@@ -183,7 +186,7 @@ class SimulatedWorld(World):
             )
         operation.inputs[self.rank] = item
         if self.clock is not None:
-            operation.posted[self.rank] = self.clock.post(seconds) - seconds
+            operation.posted[self.rank] = self.clock.now if self.fast else self.clock.post(seconds) - seconds
             operation.seconds[self.rank] = seconds
         return _SimulatedPending(self, index, finish, seconds, sources)
 
@@ -245,7 +248,7 @@ class SimulatedWorld(World):
     @override
     def all_reduce(self, tensor: Tensor, label: str, *, overhead: bool = False) -> Pending:
         nbytes = self._reduce_bytes(tensor)
-        self.ledger.count(label, nbytes, overhead)
+        self._count_in_ring(label, nbytes, overhead)
         seconds = self._all_reduce_seconds(tensor.nbytes)
         return self._reduce(tensor, label, "all_reduce", lambda ts: torch.stack(ts).sum(0), seconds)
 
@@ -258,11 +261,17 @@ class SimulatedWorld(World):
         return self._reduce(tensor, label, "all_reduce_max", lambda ts: torch.stack(ts).amax(0), 0.0)
 
     @override
+    def broadcast(self, tensor: Tensor, label: str) -> Pending:
+        is_last = self.rank == self.size - 1
+        self._count_in_ring(label, 0 if is_last else tensor.nbytes, overhead=True)
+        return self._reduce(tensor, label, "broadcast", lambda ts: ts[0], 0.0)
+
+    @override
     def all_gather(self, payload: Tensor, label: str) -> Pending:
         nbytes = 0
         if self.contributes:
             nbytes = all_gather_bytes(payload.nbytes, self.size)
-        self.ledger.sent(label, nbytes)
+        self._count_in_ring(label, nbytes, overhead=False)
         seconds = self._all_gather_seconds(payload.nbytes)
 
         def finish(operation: _Operation) -> Tensor:
@@ -284,6 +293,7 @@ class SimulatedWorld(World):
     ) -> Pending:
         nbytes = sum(t.nbytes for t in send.values())
         self.ledger.sent(label, nbytes)
+        self._count_crossing({j: t.nbytes for j, t in send.items()})
         seconds = self._exchange_seconds(nbytes, receive)
         links = self.links
         step = self.step
@@ -383,6 +393,9 @@ def lockstep(comms: Sequence[Comm[T]]) -> list[T]:
     waiting: dict[int, Pending | None] = dict.fromkeys(range(len(comms)))
     while waiting:
         # All ranks have started their operations before the first one waits for a result.
+        for pending in waiting.values():
+            if pending is not None:
+                pending.pass_on()
         for i, pending in list(waiting.items()):
             try:
                 if pending is None:

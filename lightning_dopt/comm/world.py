@@ -30,6 +30,9 @@ class Pending(ABC):
     label: str
     """Name of the sync that started it."""
 
+    def pass_on(self) -> None:  # noqa: B027
+        """If a result takes two transfers, wait for the first and start the second. Simulated ranks all do so before any waits."""
+
     @abstractmethod
     def wait(self) -> Any:
         """Wait for the result and return it.
@@ -76,6 +79,14 @@ class World(ABC):
     """Timing of rounds that end without the slowest ranks; ``None``: all ranks wait for all."""
     travel: Travel | None = None
     """Times the messages of some syncs, in this world and its parts."""
+    per_machine = 1
+    """The number of consecutive ranks that share a link; see :attr:`Ledger.crossing`. Parts use that of the whole."""
+    members: Sequence[int] = ()
+    """In a part, the numbers that its ranks have in the whole."""
+    has_parts = False
+    """Whether :meth:`part` is possible."""
+    can_block = True
+    """Whether a hook may wait for a transfer, outside :meth:`run`."""
     _step = 0
 
     def __init__(self, rank: int, size: int, clock: LinkClock | None = None, links: Links | None = None) -> None:
@@ -126,12 +137,33 @@ class World(ABC):
         if name not in self.parts:
             self.parts[name] = self._make_part(rows)
             self.parts[name].whole = self
+            self.parts[name].members = next(row for row in rows if self.rank in row)
         made = self.parts[name]
         made.fast = fast
         # These are set at each call, since the owner may have replaced them.
         made.ledger = self.ledger
         made.clock = self.clock
         return made
+
+    def site(self, size: int) -> World:
+        """Return the part with this rank's site, where every ``size`` consecutive ranks form one. Collective."""
+        return self.part([list(range(first, first + size)) for first in range(0, self.size, size)], fast=True)
+
+    def counterparts(self, size: int) -> World:
+        """Return the part with the ranks that have this rank's place in each site. Collective."""
+        return self.part([list(range(place, self.size, size)) for place in range(size)])
+
+    def _count_crossing(self, sent: Mapping[int, int]) -> None:
+        """Count those of the bytes for each rank that leave this machine."""
+        members = self.members or range(self.size)
+        per_machine = (self.whole or self).per_machine
+        machine = members[self.rank] // per_machine
+        self.ledger.crossing += sum(nbytes for j, nbytes in sent.items() if members[j] // per_machine != machine)
+
+    def _count_in_ring(self, label: str, nbytes: int, overhead: bool, latencies: int = 1) -> None:
+        """Count a collective in which each rank sends to the next."""
+        self.ledger.count(label, nbytes, overhead, latencies)
+        self._count_crossing({(self.rank + 1) % self.size: nbytes})
 
     def _make_part(self, rows: Sequence[Sequence[int]]) -> World:
         raise RefusalError(f"{type(self).__name__}: sites need a fixed number of ranks; use topology=Complete()")
@@ -215,6 +247,10 @@ class World(ABC):
     @abstractmethod
     def all_gather(self, payload: Tensor, label: str) -> Pending:
         """Gather ``payload`` from all ranks (1-D, equal sizes). Result: shape (size, len(payload))."""
+
+    def broadcast(self, tensor: Tensor, label: str) -> Pending:
+        """Give all ranks of a site the ``tensor`` of its first, in place. Counts as overhead."""
+        raise NotImplementedError(f"{type(self).__name__} has no sites")
 
     def gather_messages(
         self, payload: Tensor, label: str, boxes: Callable[[Mapping[int, int]], Mapping[int, Tensor]]

@@ -13,6 +13,8 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.products import add_matmul, matmul
+from lightning_dopt.flat.slots import add_each, copy_each
+from lightning_dopt.flat.stacks import at_once
 
 _ROWS = 1 << 18
 """Elements of the result processed at a time when columns are added one by one."""
@@ -43,7 +45,16 @@ def add_products(results: Sequence[Tensor], p: Tensor, q: Tensor, factor: float,
 
     With ``clear`` the old contents are ignored, even if they are not numbers.
     """
-    for result, left, right in zip(results, p if factor == 1.0 else p * factor, q.mT.contiguous(), strict=True):
+    if factor != 1.0:
+        p = p * factor
+    count = min(len(results), at_once(p.device) // results[0].numel())
+    if count > 1:
+        write = copy_each if clear else add_each
+        for first in range(0, len(results), count):
+            some = slice(first, first + count)
+            write(results[some], matmul(p[some], q[some].mT).unbind())
+        return
+    for result, left, right in zip(results, p, q.mT.contiguous(), strict=True):
         if left.device.type == "cpu" and left.shape[1] <= _FEW:
             _add_columns(result, left, right, clear)
         elif clear:

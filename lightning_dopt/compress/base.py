@@ -14,6 +14,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.part import Part
 from lightning_dopt._utils.random import key
+from lightning_dopt.flat.slots import add_each, copy_each
 
 Shape = Sequence[int]
 T = TypeVar("T")
@@ -246,10 +247,17 @@ class Room:
 
     def put(self, k: int, own: Tensor) -> None:
         """Write this rank's contribution to tensor ``k``."""
+        self.put_each([k], [own])
+
+    def put_each(self, indices: Sequence[int], owns: Sequence[Tensor]) -> None:
+        """Write its contributions to several tensors, in few launches."""
+        targets = [self.owns[k] for k in indices]
+        if not targets:
+            return
         if self.factor is None:
-            self.owns[k].copy_(own)
+            copy_each(targets, owns)
         else:
-            self.owns[k].add_(own, alpha=self.factor)
+            add_each(targets, owns, self.factor)
 
 
 ManyRounds = Generator[Tensor, Tensor, tuple[list[Tensor], list[Tensor]]]

@@ -9,9 +9,11 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt._utils.products import matmul
+from lightning_dopt.compress._householder import orthonormal_each
 from lightning_dopt.compress._thin import add_products, times, transposed_times
 from lightning_dopt.compress._wire import as_bytes, check_length, section
 from lightning_dopt.compress.base import Compressor, ManyRounds, Room, Rounds, Shape, join, numel, split
+from lightning_dopt.flat.slots import copy_each
 
 _EXTRA, _ITERATIONS = 8, 4  # additional columns, and iterations, to measure the error of a rank
 
@@ -191,16 +193,17 @@ class LowRank(Compressor):
 
         first = [group.times(group.q) for group in groups] + [xs[i] for i in whole]
         vector = join(first)
-        for i in whole:
-            room.put(i, xs[i])
-        sums = split((yield vector), first)
-        for i, total in zip(whole, sums[len(groups) :], strict=True):
-            torch.div(total, size, out=room.means[i])
+        room.put_each(whole, [xs[i] for i in whole])
+        summed = yield vector
+        sums = split(summed, first)
+        if whole:
+            of_factors = sum(total.numel() for total in sums[: len(groups)])
+            copy_each([room.means[i] for i in whole], split(summed[of_factors:] / size, first[len(groups) :]))
         if not groups:
             return list(room.owns), list(room.means)
 
-        for group, total in zip(groups, sums, strict=False):
-            group.p = orthonormal(total)
+        for group, p in zip(groups, orthonormal_each(sums[: len(groups)]), strict=True):
+            group.p = p
             group.q = group.transposed_times(group.p)
             group.add_products(room.owns, group.q, room.factor or 1.0, clear=room.factor is None)
         second = [group.q for group in groups]

@@ -18,7 +18,7 @@ from lightning_dopt.engine.build import Builder, selected
 from lightning_dopt.engine.checks import ParameterChecks
 from lightning_dopt.engine.distance import sketched_distance
 from lightning_dopt.engine.due import Due
-from lightning_dopt.engine.excess import warn_of_excess
+from lightning_dopt.engine.excess import warn_of_crossing, warn_of_excess
 from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.inner import InnerOptimizers, Shards
 from lightning_dopt.engine.late import check_late
@@ -37,6 +37,7 @@ from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.flat.slots import FlatBuffers, FlatTensors, mostly_16_bits
 from lightning_dopt.outer.roles import Role
 from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.sync.two_levels import check_fixed_ranks
 from lightning_dopt.topology.data_weights import with_equal_weights
 
 
@@ -72,8 +73,9 @@ class EngineAssembly(EngineState):
         pinned: Collection[str] = (),
         roles: Mapping[str, Role] | None = None,
     ) -> None:
-        plan = with_equal_weights(plan, world.size)
+        plan = with_equal_weights(plan, world.size // plan.within)
         plan.check(world.size)
+        check_fixed_ranks(plan, world.links is not None or world.leave_out is not None)
         if world.links is not None:
             check_links(plan, world.size, world.links)
         if world.leave_out is not None:
@@ -110,8 +112,12 @@ class EngineAssembly(EngineState):
         self.inner = InnerOptimizers(optimizers, shards.whole)
         self._roles = roles
         state = optimizer_state or _no_state
+        # To corrections, a machine with one sender is one rank.
+        within = plan.within if plan.has_one_sender else 1
+        replica, replicas = world.rank // within, world.size // within
+        means = plan.between_replicas().means(replicas) if within > 1 else self.means
         self._context = Context(
-            world.rank, world.size, flat.lanes, self.parameters, self.lr, state, self.inner.of, self.means, shards.norm
+            replica, replicas, flat.lanes, self.parameters, self.lr, state, self.inner.of, means, shards.norm
         )
         self.buffers = FlatBuffers(buffers or {})
         self.placement = Placement(offload, plan, self.parameters)
@@ -139,12 +145,21 @@ class EngineAssembly(EngineState):
         self.positions = builder.positions
         self._device = self.flat.lanes[0].live.device
         self.half = self.half_class(
-            plan, self.parameters, self.groups, world, self.corrections, self._device, self.gradients, self.between
+            plan,
+            self.parameters,
+            self.groups,
+            world,
+            self.corrections,
+            self._device,
+            self.gradients,
+            self.between,
+            builder.averages_first,
         )
         """The part of a step between backward and the optimizer's update."""
         if world.rank == 0:
             gradient_runners = [gradient.runner for gradient in self.gradients[0]]
             warn_of_excess(gradient_runners + self.runners, world.size)
+            warn_of_crossing(plan, gradient_runners + self.runners, world, self.parameters)
 
         first_name = next(iter(self.parameters), "")
         self.schedule = self.due_class(self.runners, lambda: self.lr(first_name), self._distance)
@@ -184,8 +199,9 @@ class EngineAssembly(EngineState):
             # The devices of a single machine have one message, which is the mean.
             site_size = lane.sync.topology.site_size or 1
             if variates.watched_in(lane.lane.fields) and site_size < self.world.size:
-                parts = site_size if lane.equal_in_site else 1
-                lane.variates = LaneVariates(variates, lane.lane, self.world, turn, parts)
+                parts = site_size if lane.equal_in_site and not self.plan.has_one_sender else 1
+                senders = lane.channel.world if self.plan.has_one_sender else self.world
+                lane.variates = LaneVariates(variates, lane.lane, senders, turn, parts)
 
     def _build_runners(self, fits_link: bool) -> Builder:
         return self.builder_class(

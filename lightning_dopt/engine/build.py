@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from lightning_dopt._utils.random import key
+from lightning_dopt.comm.machines import MachineWorld
 from lightning_dopt.comm.world import World
 from lightning_dopt.corrections.base import BoundCorrection, Context
 from lightning_dopt.engine.channel import Channel
@@ -21,7 +23,8 @@ from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatBuffers, FlatGradients, FlatTensors, Lane, buckets, middle, tracker_lane
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.topology import Complete, Sites
+from lightning_dopt.sync.two_levels import between_machines
+from lightning_dopt.topology import Complete, Hierarchical, Topology
 from lightning_dopt.topology.weights import RowNormalised
 
 
@@ -47,9 +50,12 @@ class Builder:
         gradients: The gradient syncs of each group.
         runners: The syncs before and after the optimizer's update.
         between: The syncs that run between the two passes of a step.
+        averages_first: Whether the first of :attr:`gradients` is a mean within the machine that must be complete before
+            corrections and the other syncs see the gradients.
     """
 
     lane_class: type[LaneRunner] = LaneRunner
+    machines_class: Callable[[Any, int], World] = MachineWorld
 
     def __init__(
         self,
@@ -82,8 +88,45 @@ class Builder:
         self.gradients: list[list[GradientRunner]] = [[] for _ in groups]
         self.runners: list[SyncRunner] = []
         self.between: list[SyncRunner] = []
+        self._buckets: dict[tuple[str, ...], FlatGradients] = {}
+        self._machines = self.machines_class(world, plan.within) if plan.has_one_sender else None
+        of_gradients = [sync for sync in plan.between_replicas() if sync.what.slot == "gradients"]
+        self._averages_in_buckets = plan.has_one_sender and self._sends_each_gradient(of_gradients)
+        """Whether the mean within a machine is the first hop of the plan's own buckets, which then leave during backward."""
+        reads_gradients = bool(of_gradients or corrections)
+        self.averages_first = plan.has_one_sender and reads_gradients and not self._averages_in_buckets
         for index, (sync, label) in enumerate(zip(plan, plan.labels(), strict=True)):
-            self._add(index, self._with_suitable_codec(sync), prefix + label)
+            if index > 0 or not self._averages_in_buckets:
+                self._add(index, self._with_suitable_codec(sync), prefix + label)
+
+    def _sends_each_gradient(self, syncs: Sequence[Sync]) -> bool:
+        """Return whether these syncs average every gradient once over all replicas, as it comes from backward."""
+        if self.corrections or not all(sync.topology.complete for sync in syncs):
+            return False
+        parameters = self.context.parameters
+        return sorted(name for sync in syncs for name in selected(sync, parameters)) == sorted(parameters)
+
+    def _channel(self, sync: Sync, lane: Lane, *arguments: Any, **options: Any) -> Channel:
+        """Return the channel of a lane, between ranks or between machines; see :func:`make_channel`."""
+        if self._machines is None or not sync.topology.one_sender:
+            return make_channel(sync, lane, self.world, *arguments, **options)
+        channel = make_channel(between_machines(sync), lane, self._machines, *arguments, **options)
+        slot = sync.what.slot
+        if slot == "buffers" or (slot == "gradients" and self._averages_in_buckets):
+            channel.averages_in = self.world.site(self.plan.within)
+        return channel
+
+    def _between(self, sync: Sync) -> tuple[Topology, int]:
+        """Return the topology between the senders of a sync, and their number."""
+        if sync.topology.one_sender:
+            return between_machines(sync).topology, self.world.size // self.plan.within
+        return sync.topology, self.world.size
+
+    def _for_senders_of(self, sync: Sync, topology: Topology) -> Topology:
+        """Return the topology of all ranks for one between the senders of a sync."""
+        if sync.topology.one_sender:
+            return Hierarchical(self.plan.within, topology, one_sender=True)
+        return topology
 
     def _add(self, index: int, sync: Sync, label: str) -> None:
         """Make the runner of a sync, and put it where it belongs in a step."""
@@ -114,10 +157,11 @@ class Builder:
         total = sum(lane.numel for lane in lanes) or 1
         seed = self.plan.sync_seed(index)
         channels = [
-            make_channel(sync, lane, self.world, key(seed, k), label, lane.numel / total, self.plan.checksum)
+            self._channel(sync, lane, key(seed, k), label, lane.numel / total, self.plan.checksum)
             for k, lane in enumerate(lanes)
         ]
-        corrections = [] if sync.what.slot == "buffers" else self.corrections
+        is_first_mean = self.averages_first and index == 0
+        corrections = [] if sync.what.slot == "buffers" or is_first_mean else self.corrections
         for correction in corrections:
             if sync.what.slot in correction.slots:
                 correction.prepare(sync.what.slot, lanes)
@@ -139,10 +183,9 @@ class Builder:
         for lane in runner.lanes:
             channel = lane.channel
             if sync.codec != lane.sync.codec:
-                channel = make_channel(
+                channel = self._channel(
                     sync,
                     lane.lane,
-                    self.world,
                     channel.seed,
                     channel.label,
                     checksum=self.plan.checksum,
@@ -160,7 +203,7 @@ class Builder:
             return None
         if size >= self.world.size:
             return self.world
-        return self.world.part(Sites(size).members(self.world.size), fast=True)
+        return self.world.site(size)
 
     def _parameters(self, index: int, sync: Sync, label: str) -> SyncRunner:
         """The runner of a sync of parameters, or of the elements that a correction has chosen."""
@@ -195,27 +238,39 @@ class Builder:
             return None
         lanes = self.flat.select(names)
         copies: list[FlatGradients]
-        if self.positions:
+        is_first_mean = self.averages_first and index == 0
+        if self.positions and not is_first_mean:
             pairs = zip(lanes, self.positions, strict=True)
             copies = [PackedGradients(parameters, lane, positions) for lane, positions in pairs]
         else:
             size = sync.what.bucket_mb * 1e6
-            copies = [FlatGradients(parameters, part) for lane in lanes for part in buckets(lane, size)]
+            copies = [self._bucket(part) for lane in lanes for part in buckets(lane, size)]
         for bucket in copies:
             # As DDP does: a copy in float32 would take twice the memory of the gradients. A sum in float16 could overflow.
             if self.half_precision and sync.codec.exact and bucket.lane.live.dtype == torch.bfloat16:
                 bucket.lane.message_dtype = torch.bfloat16
         runner = self._runner(index, sync, label, [c.lane for c in copies])
-        on_nonfinite = self.plan.nonfinite(self.world.size)
-        is_only_sync = sum(other.what.slot == "gradients" for other in self.plan) == 1
+        on_nonfinite = "ignore" if is_first_mean else self.plan.nonfinite(self.world.size)
+        running = self.plan.between_replicas() if self._averages_in_buckets else self.plan
+        is_only_sync = sum(other.what.slot == "gradients" for other in running) == 1
         return GradientRunner(
             runner,
             copies,
             parameters,
             guarded=on_nonfinite != "ignore",
             undo=on_nonfinite == "skip",
-            adopts=is_only_sync,
+            adopts=is_only_sync or is_first_mean,
         )
+
+    def _bucket(self, lane: Lane) -> FlatGradients:
+        """Return memory for the gradients of a lane. One later sync may use that of the first mean, which is complete by then."""
+        names = tuple(field.name for field in lane.fields)
+        if self.averages_first and names in self._buckets and len(self.groups) == 1:
+            return self._buckets.pop(names)
+        bucket = FlatGradients(self.context.parameters, lane)
+        if not any(self.gradients):
+            self._buckets[names] = bucket
+        return bucket
 
     def fill_states(self, runner: SyncRunner) -> None:
         """Make the lanes of a sync of optimizer states: they exist only after the optimizer's first step."""
@@ -229,25 +284,28 @@ class Builder:
 
         Both are ``None`` if there are no buffers or no such sync, or if the plan has a sync of its own for buffers.
         """
-        first_sync = next((s for s in self.plan if s.what.slot in ("parameters", "gradients")), None)
+        syncs = self.plan.syncs[1:] if self.plan.has_one_sender else self.plan.syncs
+        first_sync = next((s for s in syncs if s.what.slot in ("parameters", "gradients")), None)
         if not self.buffers.buffers or first_sync is None or any(s.what.slot == "buffers" for s in self.plan):
             return None, None
-        topology = first_sync.topology
-        if not topology.row_stochastic(self.world.size):
+        topology, senders = self._between(first_sync)
+        if not topology.row_stochastic(senders):
             # Buffers are mixed without push-sum's weight, so each row must sum to one.
             topology = RowNormalised(topology)
-        sync = Sync(when=first_sync.when.candidates, what="buffers", topology=topology)
+        sync = Sync(
+            when=first_sync.when.candidates, what="buffers", topology=self._for_senders_of(first_sync, topology)
+        )
         return first_sync, self._runner(len(self.plan.syncs), sync, f"{self.prefix}buffers", [self.buffers.lane])
 
     def plain_average(self, runner: SyncRunner, step: int) -> SyncRunner:
         """A runner for the same tensors that averages them exactly, once."""
-        topology = runner.sync.topology
+        topology, _ = self._between(runner.sync)
         if topology.agrees:
             topology = Complete()
-        sync = Sync(when=runner.sync.when, what=runner.sync.what, topology=topology)
+        sync = Sync(when=runner.sync.when, what=runner.sync.what, topology=self._for_senders_of(runner.sync, topology))
         lanes = [lane.lane for lane in runner.lanes]
         seed = key(self.plan.seed, step)
-        channels = [make_channel(sync, lane, self.world, key(seed, k), runner.label) for k, lane in enumerate(lanes)]
+        channels = [self._channel(sync, lane, key(seed, k), runner.label) for k, lane in enumerate(lanes)]
         plain = self._runner_with_channels(sync, runner.label, lanes, channels, [])
         plain.packed = runner.packed
         return plain

@@ -48,6 +48,9 @@ class Channel:
     fast_hops: int = 0
     """How many of the first :attr:`hops`, and of the last, stay inside a site."""
 
+    averages_in: World | None = None
+    """The ranks of this machine, if they have different messages and the channel carries their mean."""
+
     phase: int | None = None
     """Index of the compressor, if a correction decides when it changes; else it follows from the rounds."""
 
@@ -217,7 +220,11 @@ class Channel:
     def launch(self, message: Tensor, step: int, round_: int, need_own: bool = False) -> Flight:
         """Send ``message`` (this channel may overwrite it); ``round_`` counts the rounds of the sync from 0."""
         wire = RoundWire(self, step, round_ * self.exchanges, need_own)
-        flight = Flight(self.sync.combine.communicate(wire, message, self.state.combine), step, self.side)
+        if self.averages_in is None:
+            comm = self.sync.combine.communicate(wire, message, self.state.combine)
+        else:
+            comm = self._send_mean(self.averages_in, wire, message)
+        flight = Flight(comm, step, self.side)
         flight.hops = self.hops
         # The own message exists only once it is encoded.
         if need_own or not self.sends_serially:
@@ -225,6 +232,15 @@ class Channel:
         flight.own = wire.own
         flight.buffers = wire.buffers
         return flight
+
+    def _send_mean(self, inside: World, wire: RoundWire, message: Tensor) -> Comm[Tensor]:
+        yield inside.all_reduce(message, f"{self.label}/site")
+        return (yield from self.sync.combine.communicate(wire, message.div_(inside.size), self.state.combine))
+
+    @property
+    def begins_inside(self) -> bool:
+        """Whether a message takes a hop inside its site before it leaves."""
+        return self.fast_hops > 0 or self.averages_in is not None
 
     def mix(self, message: Tensor, wire: RoundWire, exchange: int) -> Comm[Tensor]:
         """Return the coroutine of one exchange; see :meth:`Wire.mix`."""

@@ -43,7 +43,8 @@ class Drift:
         self.flat = flat
         together = world.size > 1 and world.links is None and world.leave_out is None
         self._active = together and not any(lane.live.is_cpu or lane.live.is_meta for lane in flat.lanes)
-        only_mean_gradients = all(sync.what.slot == "gradients" and sync.topology.is_mean(world.size) for sync in plan)
+        syncs = plan.syncs[1:] if plan.has_one_sender else plan.syncs
+        only_mean_gradients = all(sync.what.slot == "gradients" and sync.topology.is_mean(world.size) for sync in syncs)
         codecs_agree = not any(sync.codec.codes_values for sync in plan)
         corrections_agree = all(correction.directs for correction in plan.corrections)
         replicas_stay_equal = only_mean_gradients and codecs_agree and corrections_agree

@@ -72,6 +72,11 @@ class Flight:
         """Whether the result is complete."""
         return self._result is not None
 
+    @property
+    def is_on_first_hop(self) -> bool:
+        """Whether the message has been sent, and nothing of it was waited for."""
+        return self._pending is not None and self.done == 0
+
     def finish(self) -> Comm[Tensor]:
         """Wait for the rest and return the combined result; calling it again returns the same."""
         while self._result is None:

@@ -42,7 +42,6 @@ from lightning_dopt.engine.late import LateGradients
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
-from lightning_dopt.topology import Sites
 
 _NONFINITE, _CHANGED, _ASKS = 1, 2, 4
 """The bits of a rank's flag."""
@@ -85,6 +84,7 @@ class GradientHalf:
         device: Where flags are put that all ranks receive.
         runners: The gradient syncs of each group.
         between: The syncs that run between the two passes of a step.
+        averages_first: Whether the first sync of each group is a mean within the machine, which comes before all else.
     """
 
     def __init__(
@@ -97,7 +97,14 @@ class GradientHalf:
         device: torch.device,
         runners: Sequence[Sequence[GradientRunner]],
         between: Sequence[SyncRunner],
+        averages_first: bool = False,
     ) -> None:
+        self._machine: GradientHalf | None = None
+        """Takes the mean within the machine, if that comes first."""
+        if averages_first:
+            means = [group[:1] for group in runners]
+            self._machine = type(self)(Plan(plan.syncs[:1]), parameters, groups, world, [], device, means, [])
+            runners = [group[1:] for group in runners]
         self.parameters = parameters
         self.groups = groups
         self.world = world
@@ -136,6 +143,8 @@ class GradientHalf:
         """Run the syncs between the two passes of a step, then let the corrections move the parameters."""
         names = self.groups[group]
         self.world.step = step
+        if self._machine is not None:
+            yield from self._machine.run(step, None, group)
         for correction in self.corrections:
             correction.on_backward(names)
         for runner in self.between:
@@ -149,9 +158,14 @@ class GradientHalf:
         """Let the buckets be sent during backward if the plan allows it; see :meth:`Engine.watch_gradients`."""
         if self.world.leave_out is not None:
             return
+        has_one_pass = all(correction.passes == 1 for correction in self.corrections)
+        if self._machine is not None:
+            if has_one_pass:
+                self._machine.watch(step, group)
+            return
         # Corrections must see the gradients before they are sent, and a virtual clock knows no overlap with backward.
         if self.corrections or self.world.clock is not None:
-            if all(correction.passes == 1 for correction in self.corrections):
+            if has_one_pass:
                 for gradient in self.runners[group]:
                     gradient.collect()
             return
@@ -169,6 +183,8 @@ class GradientHalf:
 
     def close(self) -> None:
         """Take all hooks off the parameters."""
+        if self._machine is not None:
+            self._machine.close()
         for runners in self.runners:
             for gradient in runners:
                 gradient.close()
@@ -178,12 +194,15 @@ class GradientHalf:
 
         Args:
             step: The current optimizer step.
-            scale: Loss scale of the gradients, if has_gradient is one.
+            scale: Loss scale of the gradients, if there is one.
             group: Which of the gradient groups is about to step.
         """
         self.step = self.world.step = step
         names = self.groups[group]
         gradients = self.runners[group]
+        if self._machine is not None:
+            # The mean keeps the scale, and passes an overflow on to all ranks of the machine.
+            yield from self._machine.run(step, None, group)
         if not (gradients or self.corrections or self.guarded):
             return
         if self.world.leave_out is not None and gradients:
@@ -294,7 +313,7 @@ class GradientHalf:
         return True
 
     def _accept(self, group: int, flags: Tensor | None, checked: bool) -> bool:
-        """Read the flags, if has_gradient are any; return whether the step continues."""
+        """Read the flags, if there are any; return whether the step continues."""
         if flags is None:
             return True
         bad = self._read_flags(group, flags)
@@ -330,7 +349,7 @@ class GradientHalf:
             bad: Whether this rank's gradients are not finite; ``None`` if gradients are not checked.
 
         Returns:
-            A flag for every rank, then one for every parameter of the gradient syncs; ``None`` if has_gradient is nothing to send.
+            A flag for every rank, then one for every parameter of the gradient syncs; ``None`` if there is nothing to send.
         """
         gradients = self.runners[group]
         size = self.world.size
@@ -462,7 +481,7 @@ def _among(plan: Plan, world: World) -> World:
     (topology,) = topologies
     if topology.complete or topology.site_size is None or topology.site_size >= world.size:
         return world
-    return world.part(Sites(topology.site_size).members(world.size), fast=True)
+    return world.site(topology.site_size)
 
 
 def _wait(flags: Pending | Tensor | None) -> Comm[Tensor | None]:

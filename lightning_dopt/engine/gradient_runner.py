@@ -70,6 +70,8 @@ class GradientRunner:
     @property
     def in_place(self) -> bool:
         """Whether the buckets themselves are summed over all ranks, so that all see a number that is not finite."""
+        if self.runner.sync.topology.one_sender:
+            return False
         return all(
             lane.in_place and lane.anchor is None and lane.channel.sums and lane.lane.numel
             for lane in self.runner.lanes
@@ -106,12 +108,12 @@ class GradientRunner:
             self.nonfinite = FINITE
 
     def collect(self) -> None:
-        """Before the last backward of a step that is not watched: move each bucket's gradients has_gradient, and send nothing."""
+        """Before the last backward of a step that is not watched: move each bucket's gradients there, and send nothing."""
         if self.adopts:
             self._collecting = self._install_hooks()
 
     def _install_hooks(self) -> list[set[str]]:
-        """Put hooks on the parameters, if has_gradient are several buckets, and return the names in each bucket."""
+        """Put hooks on the parameters, if there are several buckets, and return the names in each bucket."""
         if not self._handles and len(self.copies) > 1:
             for k, copy in enumerate(self.copies):
                 for field in copy.lane.fields:
@@ -154,6 +156,17 @@ class GradientRunner:
         self._missing[bucket].discard(name)
         while self._sent < len(self.order) and not self._missing[self.order[self._sent]]:
             self._send_next()
+            self._let_leave()
+
+    def _let_leave(self) -> None:
+        """Send the bucket before the newest over the link. Its mean inside the site has overlapped with backward."""
+        if self._sent < 2:
+            return
+        lane = self.runner.lanes[self.order[self._sent - 2]]
+        world = lane.channel.world.whole or lane.channel.world
+        if lane.channel.begins_inside and world.can_block:
+            with torch.no_grad(), full_precision(lane.lane.live.device):
+                world.run(lane.leave_site())
 
     def _send_next(self) -> None:
         k = self.order[self._sent]
@@ -189,6 +202,15 @@ class GradientRunner:
 
     def wait_pending(self) -> Comm[None]:
         """Wait for all buckets."""
+        lanes = [self.runner.lanes[k] for k in self.order]
+        for lane in lanes:
+            yield from lane.leave_site()
+        # After a damaged message, the runner has to undo the memories.
+        if self.runner.sync.topology.one_sender and not any(lane.channel.checksum for lane in lanes):
+            # Buckets are decoded, or start their next hop, while later ones still travel.
+            for lane in lanes:
+                if lane.flights and not lane.channel.sends_serially:
+                    yield from lane.flights[-1].advance()
         yield from self.runner.wait_pending()
 
     @property

@@ -17,6 +17,7 @@ from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.outer_step import OuterStep
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.storage import Storage, parts
+from lightning_dopt.flat import stacks
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.outer.bounded import Peaks
 from lightning_dopt.outer.shaping import Sender
@@ -187,7 +188,8 @@ class LaneRunner:
             self.treated = own_steps.no_change(self.anchor)
         fields, live = self.lane.fields, self.lane.live
         tensors = (self.anchor, {field.name: field.of(live) for field in fields}, self.treated)
-        own_steps.take(self.sync, self.sender, fields, *tensors, self.peaks, step, live.device, leaves)
+        at_once = stacks.at_once(live.device, self.offload)
+        own_steps.take(self.sync, self.sender, fields, *tensors, self.peaks, step, live.device, leaves, at_once)
         self.treated_at = step
 
     def send(self, step: int, round_: int) -> None:
@@ -260,7 +262,7 @@ class LaneRunner:
 
     def _publish(self, correction: BoundCorrection, message: Tensor, round_: int) -> None:
         """Tell a correction about the round, and let it change the message."""
-        topology = self.sync.topology
+        topology = self.channel.sync.topology
         world = self.channel.world
         contributes = topology.contributes(world.size, world.rank, round_)
         share = topology.share(world.size, round_)
@@ -296,6 +298,8 @@ class LaneRunner:
         world = self.channel.world
         if self.sender.inner == "sgd" or world.continues:
             return 1
+        if self.sync.topology.one_sender:
+            return world.size
         return world.size // (self.sync.topology.site_size or 1)
 
     def _add_late(self, message: Tensor) -> None:
@@ -493,6 +497,11 @@ class LaneRunner:
     def hop_due(self, step: int) -> bool:
         """Return whether :meth:`advance` waits for a hop at ``step``."""
         return any(flight.done < self._hops_by(flight, step) for flight in self.flights if not flight.is_complete)
+
+    def leave_site(self) -> Comm[None]:
+        """If the newest message is being averaged inside its site, wait for that, so that it begins to cross the link."""
+        if self.channel.begins_inside and self.flights and self.flights[-1].is_on_first_hop:
+            yield from self.flights[-1].advance()
 
     def advance(self, step: int) -> Comm[None]:
         """Wait for the hops that are due, and start the next ones, so that they travel while training continues."""

@@ -52,7 +52,11 @@ class EngineOutlook(EngineAssembly):
         """Whether every sync of the plan involves all ranks. Between syncs, no rank then waits for this one."""
         if self.world.leave_out is not None:
             return False
-        return all(s.topology.is_mean(self.world.size) or s.when.at_end or s.when.measured for s in self.plan)
+        syncs = self.plan.syncs
+        # The mean within a machine does not matter if all machines meet in the same steps.
+        if self.plan.has_one_sender and any(sync.when.period == 1 for sync in syncs[1:]):
+            syncs = syncs[1:]
+        return all(s.topology.is_mean(self.world.size) or s.when.at_end or s.when.measured for s in syncs)
 
     @property
     def agreement_requests(self) -> LeaveOut | GradientHalf | None:
@@ -129,7 +133,8 @@ class EngineOutlook(EngineAssembly):
     def never_averages(self, steps: float) -> bool:
         """Whether no average of parameters or gradients reaches this replica in a run of ``steps`` steps."""
         runners = of_parameters(self.runners)
-        if any(self.gradients) or not runners:
+        sends_gradients = any(sync.what.slot == "gradients" for sync in self.plan.between_replicas())
+        if sends_gradients or not runners or self.plan.within == self.world.size > 1:
             return False
         if any(runner.rounds or runner.sync.when.at_end for runner in runners):
             return False

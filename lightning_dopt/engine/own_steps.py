@@ -13,6 +13,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.engine import staging
+from lightning_dopt.flat import stacks
 from lightning_dopt.flat.slots import Field, copy_each
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.bounded import Peaks
@@ -58,7 +59,7 @@ def take(
     step: int,
     device: torch.device,
     leaves: bool,
-    at_once: int = 0,
+    at_once: int,
 ) -> None:
     """Replace the steps of a fragment since its last own step by an outer step.
 
@@ -73,57 +74,39 @@ def take(
         step: The step of the run.
         device: Computes the step, if it has room.
         leaves: Whether the fragment is sent next.
-        at_once: Elements of equal tensors that are treated together, which saves launches and takes memory. Only for vectors
-            that are on the device.
+        at_once: Elements of equal tensors that are treated together, which saves launches and takes memory.
     """
     outer = sync.outer
     assert isinstance(outer, BoundedNesterov)
 
     period = sync.when.period or 1
 
-    def take_one(field: Field, device: torch.device) -> None:
-        weights = live[field.name]
-        # With the state on the host, this one tensor goes to the device, and half as many bytes return.
-        start = staging.to(field.of(anchor), device, minus=field.of(treated))
-        change = (start - weights.to(device)).contiguous()
-        outer.own_step(field.name, change, sender, step, period, peaks)
-        if not leaves:
-            staging.add(field.of(treated), change.to(DTYPE))
-        weights.copy_(start.sub_(change))
-
-    def take_together(group: Sequence[Field]) -> None:
+    def take_together(group: Sequence[Field], device: torch.device) -> None:
         names = [field.name for field in group]
-        earlier = [field.of(treated) for field in group]
-        totals = torch.stack(earlier)
-        start = torch.stack([field.of(anchor) for field in group]).sub_(totals)
         weights = [live[name] for name in names]
-        changes = (start - torch.stack([each.to(device) for each in weights])).contiguous()
-        outer.own_steps(names, changes, sender, step, period, peaks)
-        if not leaves:
-            copy_each(earlier, totals.add_(changes.to(DTYPE)).unbind())
+        with stacks.stacked([field.of(treated) for field in group]) as totals:
+            # With the state on the host, these tensors go to the device, and half as many bytes return.
+            start = staging.to(stacks.stack([field.of(anchor) for field in group]), device, minus=totals)
+            changes = (start - stacks.stack([each.to(device) for each in weights])).contiguous()
+            if len(group) == 1:
+                outer.own_step(names[0], changes[0], sender, step, period, peaks)
+            else:
+                outer.own_steps(names, changes, sender, step, period, peaks)
+            if not leaves:
+                staging.add(totals, changes.to(DTYPE))
         copy_each(weights, start.sub_(changes).unbind())
 
     with phase("shape"):
         for group in _groups(outer, sender, fields, at_once):
             with suppress(torch.cuda.OutOfMemoryError):
-                if len(group) > 1:
-                    take_together(group)
-                else:
-                    take_one(group[0], device)
+                take_together(group, device)
                 continue
-            for field in group:
-                take_one(field, torch.device("cpu"))
+            take_together(group, torch.device("cpu"))
 
 
 def _groups(outer: BoundedNesterov, sender: Sender, fields: Sequence[Field], elements: int) -> Iterator[list[Field]]:
     """Yield the tensors that take own steps, with those together that have the same shape and treatment."""
     if type(outer).own_step is not BoundedNesterov.own_step:
         elements = 0
-    by_kind: dict[object, list[Field]] = {}
-    for field in fields:
-        if sender.role(field.name) != "table":
-            by_kind.setdefault((field.shape, outer.own_kind(field.name, sender)), []).append(field)
-    for alike in by_kind.values():
-        count = max(1, elements // max(alike[0].numel, 1))
-        for first in range(0, len(alike), count):
-            yield alike[first : first + count]
+    stepping = [field for field in fields if sender.role(field.name) != "table"]
+    return stacks.groups(stepping, lambda field: (field.shape, outer.own_kind(field.name, sender)), elements)

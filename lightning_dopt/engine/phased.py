@@ -17,7 +17,8 @@ from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.sites import SiteChannel, in_two_levels, over_all, share_of
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.plan import Sync
-from lightning_dopt.topology import Sites
+from lightning_dopt.sync.two_levels import between_machines
+from lightning_dopt.topology import Hierarchical
 
 
 def make_channel(
@@ -36,13 +37,16 @@ def make_channel(
     n = world.size
     if size is not None and size < n and not sync.topology.complete:
         # The sync stays inside each site, where it is a mean over all ranks.
-        inside = world.part(Sites(size).members(n), fast=True)
-        return make_channel(over_all(sync), lane, inside, seed, label, share, checksum)
+        return make_channel(over_all(sync), lane, world.site(size), seed, label, share, checksum)
     if in_two_levels(sync, world):
+        among_sites = over_all(sync)
+        if isinstance(sync.topology, Hierarchical):
+            size = sync.topology.local
+            among_sites = between_machines(sync)
         assert size is not None
-        inside = world.part(Sites(size).members(n), fast=True)
-        others = world.part(Sites(size).counterparts(n))
-        between = make_channel(over_all(sync), share_of(lane, size), others, seed, label, share, checksum)
+        inside = world.site(size)
+        others = world.counterparts(size)
+        between = make_channel(among_sites, share_of(lane, size), others, seed, label, share, checksum)
         return SiteChannel(sync, lane, world, seed, label, inside, between)
     compressor, _ = as_compressor(sync.codec)
     kind: type[Channel] = Channel
@@ -93,7 +97,9 @@ class PhasedChannel(Channel):
 
     @override
     def launch(self, message: Tensor, step: int, round_: int, need_own: bool = False) -> Flight:
-        return self.at(round_).launch(message, step, round_, need_own)
+        channel = self.at(round_)
+        channel.averages_in = self.averages_in
+        return channel.launch(message, step, round_, need_own)
 
     @override
     def keep(self) -> None:

@@ -38,6 +38,8 @@ class Rounds:
             yield from self._plain_average(runner, step)
             return
         self.send(runner, step)
+        for lane in runner.lanes:
+            yield from lane.leave_site()
         if runner.sync.apply.order == "cta":
             yield from runner.apply(step)
 

@@ -79,6 +79,11 @@ class _PendingOnStream(Pending):
         self.pending = pending
 
     @override
+    def pass_on(self) -> None:
+        with self.side.work():
+            self.pending.pass_on()
+
+    @override
     def wait(self) -> Any:
         with self.side.work():
             return self.pending.wait()

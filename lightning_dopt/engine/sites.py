@@ -1,15 +1,15 @@
-"""Means over all ranks in two levels, where links inside a site are fast and those between sites are slow."""
+"""Mixing in two levels, where links inside a site are fast and those between sites are slow."""
 
 from __future__ import annotations
-
-import copy
 
 import torch
 from torch import Tensor
 from typing_extensions import override
 
+from lightning_dopt.combine import Mixing, PushSum, Repeated
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress import Identity
+from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.engine.channel import Channel, RoundWire
 from lightning_dopt.engine.channel_state import Tensors
 from lightning_dopt.engine.flight import BufferPool
@@ -18,22 +18,35 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Field, Lane
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.transport import is_plain
-from lightning_dopt.topology import Complete, Sites
+from lightning_dopt.sync.two_levels import over
+from lightning_dopt.topology import Complete, Hierarchical, Sites
 
 
 def over_all(sync: Sync) -> Sync:
     """Return a copy of a sync with the complete graph as its topology."""
-    same = copy.copy(sync)
-    same.topology = Complete()
-    return same
+    return over(sync, Complete())
 
 
 def in_two_levels(sync: Sync, world: World) -> bool:
     """Whether messages of this sync are averaged inside sites first, and then between them."""
+    if isinstance(sync.topology, Hierarchical) and not sync.topology.between.complete:
+        return _mixes_shares(sync, sync.topology, world)
     size = sync.topology.site_size
     has_several_sites = size is not None and 1 < size < world.size
     is_plain_mean = sync.topology.complete and is_plain(sync.combine)
     return has_several_sites and is_plain_mean and sync.transport == "auto" and world.links is None
+
+
+def _mixes_shares(sync: Sync, topology: Hierarchical, world: World) -> bool:
+    """Whether the ranks of a site can divide the messages over a sparse graph between sites."""
+    if topology.sends_by_rank or topology.between.partial or not 1 < topology.local < world.size:
+        return False
+    compressor, _ = as_compressor(sync.codec)
+    is_by_element = type(sync.combine) in (Mixing, PushSum, Repeated) and not (
+        compressor.layerwise or compressor.adaptive
+    )
+    has_fixed_ranks = world.has_parts and world.links is None and world.leave_out is None
+    return is_by_element and has_fixed_ranks and sync.signal == "value" and sync.transport == "auto"
 
 
 def equal_in_site(plan: Plan, sync: Sync) -> bool:
@@ -52,10 +65,10 @@ def share_of(lane: Lane, count: int) -> Lane:
 
 
 class SiteChannel(Channel):
-    """The mean over all ranks: inside each site, then of one share per rank between sites, then the shares are gathered inside.
+    """Takes the mean inside each site, mixes one share per rank between the sites, and gathers the shares inside.
 
-    A message of ``p`` bytes and ``g`` ranks per site thus crosses between sites as ``g`` shares of ``p / g``, each in a ring of its
-    own. Codec and memory are those of the share.
+    A message of ``p`` bytes and ``g`` ranks per site thus crosses between sites as ``g`` shares of ``p / g``.
+    Codec and memory are those of the share.
 
     Args:
         sync: What to do.
@@ -75,6 +88,8 @@ class SiteChannel(Channel):
         exact = over_all(sync)
         # Links inside a site are fast; only `between` compresses.
         exact.codec = Identity()
+        if not sync.topology.complete:
+            exact.combine = Mixing()
         self.inside = inside
         self.between = between
         super().__init__(exact, lane, world, seed, label)
@@ -85,7 +100,7 @@ class SiteChannel(Channel):
         self.state = between.state
         self.transfers = between.transfers
         self._set_transport(between.transport, between.reason)
-        self.overwrites = sync.combine.in_place
+        self.overwrites = exact.combine.in_place
         self.sends_serially = False
 
     @override

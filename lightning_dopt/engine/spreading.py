@@ -35,7 +35,8 @@ def spreader(plan: Plan, sync: Sync, size: int) -> Part | None:
     # An outer optimizer that cannot be sharded does not treat each element by itself.
     if sync.outer is not None and not sync.outer.sharded:
         return sync.outer
-    if sync.codec.exact or any(isinstance(c, KeepsZeros) and c.keeps_zeros(size) for c in plan.corrections):
+    replicas = size // plan.within
+    if sync.codec.exact or any(isinstance(c, KeepsZeros) and c.keeps_zeros(replicas) for c in plan.corrections):
         return None
     if sync.what.slot == "parameters" and sync.signal == "value":
         return sync.codec

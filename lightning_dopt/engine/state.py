@@ -120,6 +120,8 @@ class EngineState:
         }
         if self._has_editions:
             state["first_edition"] = self.first_edition
+        if defaults.by_rank(self.plan) is not self.plan:
+            state["sparse_in_two_levels"] = True
         if self.variates is not None:
             state["variates"] = self.variates.state_dict()
         if self.zero_rates.names:
@@ -230,6 +232,8 @@ class EngineState:
             return difference(stored, defaults.of_format(state["defaults"], self._given), "plan")
         if "fitter" in state:
             plan = defaults.adapting(plan)
+        if not state.get("sparse_in_two_levels"):
+            plan = defaults.by_rank(plan)
         self._continue_with(plan, state["defaults"])
         self._load_beginning(state)
         return None
@@ -257,6 +261,6 @@ class EngineState:
 
 def _algorithm(plan: Plan) -> str:
     """Describe a plan, with the one change of a default that its text does not show."""
-    if any(sync.topology.site_size is not None for sync in plan):
+    if any(sync.topology.site_size is not None for sync in plan) or defaults.by_rank(plan) is not plan:
         return f"{plan!r} with means in two levels"
     return repr(plan)

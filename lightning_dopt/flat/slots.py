@@ -454,6 +454,6 @@ def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
     torch._foreach_copy_(list(targets), list(sources))
 
 
-def add_each(targets: Sequence[Tensor], terms: Sequence[Tensor]) -> None:
-    """Add each term to its target, in few launches of a device."""
-    torch._foreach_add_(list(targets), list(terms))
+def add_each(targets: Sequence[Tensor], terms: Sequence[Tensor], factor: float = 1.0) -> None:
+    """Add each term, times a factor, to its target, in few launches of a device."""
+    torch._foreach_add_(list(targets), list(terms), alpha=factor)

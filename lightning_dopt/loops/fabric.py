@@ -38,7 +38,7 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
 
     Args:
         plan: A plan, such as ``plans.slow_link(within=8)``, or the name of a method. An address means ``slow_link`` at that bucket.
-        **options: ``evaluate``, ``offload``, ``url`` and ``site_options`` of :class:`Run`, and those of Fabric's
+        **options: ``evaluate``, ``offload``, ``within``, ``url`` and ``site_options`` of :class:`Run`, and those of Fabric's
             ``DDPStrategy``, such as ``timeout``.
     """
 
@@ -47,7 +47,7 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
 
     def __init__(self, plan: Plan | str = "slow_link", **options: Any) -> None:
         self.plan = plan
-        run_options = ("evaluate", "offload", "url", "site_options")
+        run_options = ("evaluate", "offload", "within", "url", "site_options")
         self._options = {name: options.pop(name) for name in run_options if name in options}
         super().__init__(**options)
         _private.let_take_mps(FabricStrategy)

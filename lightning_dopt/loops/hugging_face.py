@@ -63,7 +63,7 @@ class AttachedTrainer:
     Args:
         trainer: Before its first ``train``.
         plan: A plan, such as ``plans.slow_link(within=8)``, or the name of a method. An address means ``slow_link`` at that bucket.
-        **options: ``evaluate``, ``offload``, ``timeout``, ``url`` and ``site_options`` of :class:`Run`.
+        **options: ``evaluate``, ``offload``, ``timeout``, ``within``, ``url`` and ``site_options`` of :class:`Run`.
     """
 
     run: Any = None

@@ -26,7 +26,7 @@ from lightning_dopt.comm import Ledger, ProcessGroupWorld, contributors, groups,
 from lightning_dopt.engine import Engine, equal
 from lightning_dopt.engine.placement import Offload, check_offload
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.loops import calls, extras, saving, signals, startup
 from lightning_dopt.loops.agreement import Agreement
 from lightning_dopt.loops.early_saves import EarlySaves
@@ -39,7 +39,9 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.processes import stop_step, watch
 from lightning_dopt.strategies.base import anchor_model, checks, embeddings, machines, start
 from lightning_dopt.strategies.base.driver import LoopDriver, MachineEngine, make_engine
+from lightning_dopt.strategies.base.gain import Gain
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
+from lightning_dopt.strategies.base.replicas import Replicas
 from lightning_dopt.strategies.base.user_collectives import UserCollectives
 
 IDLE_PASSES = 100
@@ -60,7 +62,7 @@ class Run(RunState):
         model: On this rank's device, and not wrapped in DDP or FSDP.
         optimizer: Its optimizer, or several. Steps of the first are those that the plan counts.
         plan: A plan, such as ``plans.slow_link(within=8)``, or the name of a method. An address means ``slow_link`` there.
-            With the name ``"slow_link"`` on several machines, the ranks of each form one replica.
+            A name has the defaults for several machines that it has in ``Trainer(strategy=...)``.
         scaler: The ``GradScaler`` of float16 training.
         evaluate: What :meth:`mean_model` and checkpoints hold: ``"anchor"`` is the model of the last round, and sends no weights.
             ``"auto"`` takes it where the mean of all replicas would hold up a run of ``slow_link``.
@@ -68,12 +70,14 @@ class Run(RunState):
         offload: Keep anchors, outer optimizers and error memories in main memory; ``"auto"`` if the device is short of memory.
             ``None`` means ``"auto"`` with the name ``"slow_link"``, and ``False`` with any other plan.
         timeout: How long a rank waits for others before it raises an error; a number means seconds.
+        within: The ranks that form one replica; see :class:`ReplicaStrategy`.
         url: The folder or bucket of a run, as for :class:`SiteStrategy`.
         site_options: With an address: ``name``, ``min_sites``, ``quorum``, ``grace``, ``closer``, ``averaging``, ``pace`` and
             ``store_options`` of :class:`SiteStrategy`.
     """
 
     _started = False
+    _gain: Gain | None = None
     _in_with_block = False
     _site_class: ClassVar[type[Run]]
     """The subclass for hosted runs and buckets, which ``site.py`` sets."""
@@ -103,6 +107,7 @@ class Run(RunState):
         evaluate: Literal["auto", "consensus", "anchor"] | None = None,
         offload: Offload | None = None,
         timeout: timedelta | float = timedelta(minutes=30),
+        within: int | Literal["auto"] | None = None,
         url: str | Path | None = None,
         site_options: Mapping[str, Any] | None = None,
     ) -> None:
@@ -121,9 +126,11 @@ class Run(RunState):
         self._evaluate = check_choice("attach", "evaluate", evaluate, ("consensus", "anchor", "auto"))
         self._offload = check_offload("attach", offload)
         self.timeout = check_duration("attach", "timeout", timeout)
+        self._name = plan if isinstance(plan, str) else "attach"
+        self._replicas = Replicas.of_name("attach", self._name, within)
+        self._may_begin_late = self._replicas.overlaps
         self._among_ranks = self._choose_plan(plan, url, dict(site_options or {}))
         """The plan of the engine. It is :attr:`plan`, except at a site."""
-        self._follows_machines = isinstance(plan, str) and self._among_ranks == plans.slow_link()
         self._check_optimizers(self._among_ranks, optimizers)
 
         self._connect()
@@ -167,26 +174,34 @@ class Run(RunState):
         self.world.ledger = self.ledger
 
     def _make_world(self) -> ProcessGroupWorld:
-        """Connect the ranks for the plan. On several machines, ``slow_link`` follows their layout."""
-        if not machines.crosses_by_gloo(self._among_ranks, self.world_size):
+        """Connect the ranks for the plan, which follows the machines."""
+        self._per_machine = self.world_size
+        if self.at_site or self.world_size == 1:
             return ProcessGroupWorld(self.timeout)
         per_machine = machines.ranks_per_machine()
+        if machines.are_numbered():
+            self._per_machine = per_machine
+        self._arrange()
         if per_machine == self.world_size:
             return ProcessGroupWorld(self.timeout)
-        if self._follows_machines:
-            self._set_within(per_machine)
-        world = ProcessGroupWorld(self.timeout, "gloo")
-        world.site_backend = groups.fastest_backend(self.device)
+        by_gloo = machines.crosses_by_gloo(self._among_ranks, self.world_size)
+        world = ProcessGroupWorld(self.timeout, "gloo" if by_gloo else None)
+        world.per_machine = per_machine
+        if by_gloo:
+            world.site_backend = groups.fastest_backend(self.device)
         return world
 
-    def _set_within(self, within: int) -> bool:
-        """Let so many ranks form a replica, and return whether that is a change."""
-        plan = _slow_link_within(within)
-        if plan == self._among_ranks:
-            return False
+    def _arrange(self, begun: str | None = None) -> bool:
+        """Fit the plan to the machines, or to the text of a resumed run's plan. Return whether that is a change."""
+        before = self._among_ranks
+        count = self.world_size // self._per_machine
+        plan = self._replicas.arrange(before, count, self._per_machine, self.loop.module, begun)
         self.plan = self._among_ranks = plan
-        self._may_clip_first = True
-        machines.tell_replicas(within)
+        if plan == before:
+            return False
+        self._may_clip_first = all(sync.what.slot != "gradients" for sync in plan.between_replicas())
+        if self._replicas.notice:
+            rank_zero_info(f"{self._name}: {self._replicas.notice}")
         return True
 
     def _make_engine(self, index: OptimizerIndex) -> Engine:
@@ -205,7 +220,7 @@ class Run(RunState):
         if self._evaluate == "anchor":
             anchor_model.check_anchors("attach", plan)
         checks.refuse_unmeasured_errors(plan, [])
-        self.plan = plan
+        self.plan = self._replicas.fixed(plan)
         return self.plan
 
     def _watch_ranks(self) -> None:
@@ -283,6 +298,7 @@ class Run(RunState):
         """Announce a loop that follows :attr:`step` up to ``total``; see :meth:`steps`."""
         if self.finished:
             raise RuntimeError("attach: the run has ended; attach the model again to train it further")
+        checks.warn_of_dense_run(self.plan, total)
         self.loop.total = total
         self.loop.periods = list(periods)
 
@@ -342,6 +358,7 @@ class Run(RunState):
         self._begin_training()
         if not self._has_stepped:
             self._first_step = self.step
+            self._gain = Gain(self.ledger, self.step)
         self.watch.raise_if_cut_off(self.step + 1, needs_rank_0=self._in_with_block)
         self.stop_if_signaled()
         self.consensus.known.forget()
@@ -412,7 +429,14 @@ class Run(RunState):
             self.complete()
             self.engine.run(self.driver.copies.unite(self.engine))
             self.consensus.leave()
+            self._tell_gain()
             self._disconnect()
+
+    def _tell_gain(self) -> None:
+        if self._gain is None or self.at_site or self.world_size == 1:
+            return
+        if line := self._gain.line(self.step, self.engine, self.gather):
+            rank_zero_info(line)
 
     def _disconnect(self) -> None:
         self.close()
@@ -493,11 +517,9 @@ class Run(RunState):
     def load_state_dict(self, state: State) -> None:
         """Continue exactly where :meth:`state_dict` was taken on this rank."""
         self.engine.run(self.engine.wait_pending())
-        if self._follows_machines:
-            # A run keeps the replicas that it began with, even if its ranks now lie on other machines.
-            within = machines.within_as_begun(state["engine"]["plan"], _slow_link_within, self.world_size)
-            if within is not None and self._set_within(within):
-                self._reconnect()
+        # A run keeps the replicas that it began with, even if its ranks now lie on other machines.
+        if not self.at_site and self._arrange(state["engine"]["plan"]):
+            self._reconnect()
         if self.driver.resume_leaving_out(state.get("unstepped", ())):
             self._reconnect()
         saving.load_replica_state(self, state)
@@ -594,7 +616,3 @@ class Run(RunState):
 
 
 attach = Run
-
-
-def _slow_link_within(within: int) -> Plan:
-    return plans.slow_link(within=within)

@@ -61,6 +61,7 @@ def is_relayed(plan: Any, url: Any) -> bool:
 
 def between_machines(plan: Plan) -> Plan:
     """Return a plan without ``within``: the ranks of a machine are one site anyway."""
+    plan = plan.between_replicas()
     syncs = []
     for sync in plan:
         topology = sync.topology

@@ -37,6 +37,8 @@ class Steps:
     _collectives: UserCollectives | None = None
     _may_clip_first = False
     """Whether the loop may clip each rank's own gradients: its author has asked for no sync of them."""
+    _may_begin_late = False
+    """Whether a message that should leave before the forward pass may leave after it: the user has asked for no such order."""
 
     def __init__(self, driver: LoopDriver, model: nn.Module) -> None:
         self.driver = driver
@@ -105,7 +107,15 @@ class Steps:
             if module is self.model and module.training and torch.is_grad_enabled():
                 function(args, options)
 
-        return self.model.register_forward_pre_hook(_not_compiled(hook), with_kwargs=True)
+        uncompiled = _not_compiled(hook)
+
+        def hook_outside_graphs(*arguments: Any) -> None:
+            # A model that is compiled with fullgraph=True must not be split for an overlap.
+            if not torch.compiler.is_compiling():
+                uncompiled(*arguments)
+
+        chosen = hook_outside_graphs if self._may_begin_late else uncompiled
+        return self.model.register_forward_pre_hook(chosen, with_kwargs=True)
 
     def _restore_steps(self) -> None:
         for unpatch in self._unpatch:
@@ -151,7 +161,7 @@ class Steps:
                 return None
             return backward()
         has_missed_forward = self._needs_forward and not self._begun and backward is None
-        if has_missed_forward and self.driver.is_clock(optimizer):
+        if has_missed_forward and not self._may_begin_late and self.driver.is_clock(optimizer):
             raise RefusalError("attach: the model was not called in training mode; begin steps with run.before_step()")
         self.before_step()
         if self.driver.engine.passes == 2:

@@ -36,6 +36,7 @@ from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.flat import stacks
 from lightning_dopt.outer.inner import Inner
 from lightning_dopt.outer.newton_schulz import make_each_isotropic, make_isotropic
 from lightning_dopt.outer.optimizers import Nesterov
@@ -137,18 +138,20 @@ class BoundedNesterov(Nesterov):
         scale = (1.0 - momentum) / self.lr
         table_scale = 1.0 / ((1.0 + momentum) * self.lr)
 
-        for name, change in changes.items():
-            role = sender.role(name)
-            if role == "table":
-                change.mul_(table_gain * table_scale)
-                continue
-            first_gain = self._first_gain(name, sender)
+        at_once = min((stacks.at_once(change.device) for change in changes.values()), default=0)
+        for names in stacks.groups(changes, lambda name: (changes[name].shape, self.own_kind(name, sender)), at_once):
+            role = sender.role(names[0])
+            first_gain = self._first_gain(names[0], sender)
             if has_own_steps:  # which have had the first gain
                 first_gain = self.sign_factor if message.signs else 1.0
             gain = _between(first_gain, lr, progress) / (1.0 - momentum)
             if role == "head":
                 gain = min(gain, _between(first_gain, self.head_gain, progress))
-            change.mul_(self._bounded(gain, change, role, room) * scale)
+            with stacks.stacked([changes[name] for name in names]) as stack:
+                if role == "table":
+                    stack.mul_(table_gain * table_scale)
+                else:
+                    stack.mul_(self._bounded(gain, stack, role, room) * scale)
 
     def takes_own_steps(self, sender: Sender, steps: int) -> bool:
         """Return whether a replica takes outer steps of its own in rounds of this length."""
@@ -183,7 +186,7 @@ class BoundedNesterov(Nesterov):
             share = _between(self.first_share, 1.0, self._progress(step // self.round_steps))
             make_each_isotropic(changes, share, project=role == "head")
         first_gain = _between(self._first_gain(names[0], sender), 1.0, self._progress(step // period))
-        row_norms = torch.linalg.vector_norm(changes.view(len(names), -1), dim=1) / math.sqrt(_rows(changes[0], role))
+        row_norms = _row_norms(changes, role)
         gains = torch.full_like(row_norms, first_gain)
         if self.bound is not None and first_gain > 1.0:
             gains = (self.bound / row_norms).clamp(1.0, first_gain)
@@ -227,14 +230,14 @@ class BoundedNesterov(Nesterov):
             return lr * self.sign_factor
         return lr
 
-    def _bounded(self, gain: float, change: Tensor, role: Role, room: float = 1.0) -> Tensor | float:
-        """Lower a gain until the amplified change is within the bound, but not below plain averaging.
+    def _bounded(self, gain: float, changes: Tensor, role: Role, room: float = 1.0) -> Tensor | float:
+        """Lower a gain until each amplified change of a stack is within the bound, but not below plain averaging.
 
         A change that rewrites much of a layer in one round says little about the loss beyond its end.
         """
-        if self.bound is None or gain <= 1.0 or change.numel() == 0:
+        if self.bound is None or gain <= 1.0 or changes.numel() == 0:
             return gain
-        row_norm = _row_norm(change, role)
+        row_norm = _row_norms(changes, role).view(-1, *[1] * (changes.dim() - 1))
         return (room * self.bound / row_norm).clamp(1.0, gain)  # a tensor, so that the host does not wait for a GPU
 
     # ------------------------------------------------------------------ the same on all replicas
@@ -320,9 +323,9 @@ def _raise_peaks(peaks: Peaks, names: Sequence[str], row_norms: Tensor) -> Tenso
     return largest
 
 
-def _row_norm(change: Tensor, role: Role) -> Tensor:
-    norm: Tensor = torch.linalg.vector_norm(change)
-    return norm / math.sqrt(_rows(change, role))
+def _row_norms(changes: Tensor, role: Role) -> Tensor:
+    norms: Tensor = torch.linalg.vector_norm(changes.reshape(len(changes), -1), dim=1)
+    return norms / math.sqrt(_rows(changes[0], role))
 
 
 def _rows(change: Tensor, role: Role) -> int:

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.products import add_matmul, is_rounded, matmul
+from lightning_dopt.flat import stacks
 
 COEFFICIENTS = (3.4445, -4.775, 2.0315)
 """Muon's polynomial ``a s + b s^3 + c s^5`` (Jordan et al., 2024): steep at 0, and then between 0.68 and 1.2."""
@@ -40,12 +41,23 @@ def make_isotropic(tensors: Iterable[Tensor], share: float = 1.0, project: bool 
         share: Weight of that result in a mix with the matrix as it was.
         project: Whether ``w`` is 1, however many directions a matrix has.
     """
-    if share == 0.0:
+    matrices = [tensor for tensor in tensors if _is_matrix(tensor.shape)]
+    if share == 0.0 or not matrices:
         return
+    single = []
+    for group in stacks.groups(matrices, lambda tensor: (tensor.shape, None), stacks.at_once(matrices[0].device)):
+        if len(group) == 1 or uses_half(group[0].flatten(1)):
+            single += group
+            continue
+        with stacks.stacked(group) as stack:
+            make_each_isotropic(stack, share, project)
+    _without_copies(single, share, project)
+
+
+def _without_copies(tensors: Iterable[Tensor], share: float, project: bool) -> None:
+    """Treat matrices where they are, a few rows at a time."""
     by_side: dict[int, list[Tensor]] = {}
     for tensor in tensors:
-        if not _is_matrix(tensor.shape):
-            continue
         tall = tensor.flatten(1)
         if tall.shape[0] < tall.shape[1]:
             tall = tall.T

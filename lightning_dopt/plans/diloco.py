@@ -6,10 +6,10 @@ from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.memory import Difference
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import SGD
-from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.plan import Plan, Signal, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.sync.schedules import Every
-from lightning_dopt.topology import Complete, Hierarchical, Sites
+from lightning_dopt.topology import Complete
 from lightning_dopt.topology.base import Topology
 
 
@@ -36,7 +36,7 @@ def diloco(
 
     With ``within=8``, every 8 consecutive ranks form a site with fast links, such as one machine. A site averages its gradients
     in each step, and so trains as one replica with 8 times the batch size. Only the outer rounds use the slow links between
-    sites. There each rank sends a part of the message, so each site sends it once.
+    sites. Each site sends its message once.
 
     Args:
         sync_every: Optimizer steps per round (H).
@@ -48,7 +48,7 @@ def diloco(
         within: Ranks per site; with 1 every rank is a separate replica.
 
     Raises:
-        ValueError: an option out of range, or ``within`` above 1 together with a ``topology``.
+        ValueError: an option out of range.
 
     Source: Douillard et al., "DiLoCo", arXiv 2311.08105; sparse topologies after NoLoCo, arXiv 2506.10911.
     """
@@ -63,16 +63,10 @@ def diloco(
     topology = topology or Complete()
     codec = codec or Identity()
     check_int("diloco", "within", within, 1)
-    if within > 1:
-        if not isinstance(topology, Complete):
-            raise RefusalError(
-                f"diloco(within={within}, topology={topology!r}): sites exchange with all others, use topology=None"
-            )
-        mean = Sync(what="gradients", topology=Sites(within))
-        rounds = Hierarchical(within, Complete())
-        return Plan([mean, Sync(when=Every(sync_every), signal="delta", codec=codec, topology=rounds, outer=outer)])
+    signal: Signal = "delta"
     if not isinstance(topology, Complete):
+        signal = "value"
         if isinstance(codec, Compressor) and not codec.exact:
             codec = Difference(codec)
-        return Plan([Sync(when=Every(sync_every), signal="value", codec=codec, topology=topology, outer=outer)])
-    return Plan([Sync(when=Every(sync_every), signal="delta", codec=codec, topology=topology, outer=outer)])
+    rounds = Sync(when=Every(sync_every), signal=signal, codec=codec, topology=topology, outer=outer)
+    return Plan([rounds]).across_machines(within)

@@ -16,7 +16,6 @@ from lightning_dopt.sync.apply import Apply, Blocking, Delay, Lerp, Merge, Rebas
 from lightning_dopt.sync.ladder import BITS, codec_of
 from lightning_dopt.sync.schedules import Every
 from lightning_dopt.sync.what import Fragment
-from lightning_dopt.topology import Complete, Hierarchical, Sites, Topology
 
 _FIRST_ROUND = 8
 """The steps of a round with ``sync_every="adaptive"``, until the link is measured."""
@@ -94,10 +93,6 @@ def slow_link(
         apply = Delay(delay, merge)
 
     syncs = []
-    topology: Topology = Complete()
-    if within > 1:
-        syncs.append(Sync(what="gradients", topology=Sites(within)))
-        topology = Hierarchical(within, Complete())
     for index in range(count):
         sync = Sync(
             # The offsets spread the fragments evenly over a round.
@@ -105,13 +100,12 @@ def slow_link(
             what=Fragment(index, count, "balanced", optional=True) if count > 1 else "parameters",
             signal="delta",
             codec=codec,
-            topology=topology,
             outer=rule,
             apply=apply,
             isotropic=streaming is None,
         )
         syncs.append(sync)
-    return Plan(syncs, fit_link=not fixed and streaming is None)
+    return Plan(syncs, fit_link=not fixed and streaming is None).across_machines(within)
 
 
 def _fragments_and_delay(sync_every: int, fragments: int | None, overlap: int | None) -> tuple[int, int]:

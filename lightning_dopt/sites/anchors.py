@@ -19,6 +19,8 @@ from lightning_dopt._utils.tensors import map_tensors
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.engine import own_steps, staging
 from lightning_dopt.engine.side_stream import has_streams
+from lightning_dopt.flat import stacks
+from lightning_dopt.flat.slots import Field
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.optimizers import clear_momentum
 from lightning_dopt.plan import Sync
@@ -182,32 +184,49 @@ class Anchor:
 
         Shaping needs whole tensors, but a piece may end within one. The rest of that tensor begins the next piece.
         """
-        fields = iter(self.fragment.fields)
+        stretches = self._stretches()
         rest = live.new_empty(0)
         for piece in self.fragment.pieces:
             parts = [rest]
             length = len(rest)
             while length < piece.numel:
-                field = next(fields)
                 with phase("shape"):
-                    change = self._shape(field.name, field.of(self.values) - field.of(live), sync)
-                parts.append(change.flatten())
-                length += field.numel
+                    parts.append(self._shape(next(stretches), live, sync))
+                length += len(parts[-1])
             surplus = length - piece.numel
             cut = len(parts[-1]) - surplus
             rest = parts[-1][cut:]
             yield torch.cat([*parts[:-1], parts[-1][:cut]])
 
-    def _shape(self, name: str, change: Tensor, sync: Sync) -> Tensor:
-        """Shape the change of a tensor on the training device, or on the CPU if the device has no room."""
+    def _stretches(self) -> Iterator[list[Field]]:
+        """Yield the neighboring tensors that are shaped together, so that a device can stack the equal ones."""
+        at_once = stacks.at_once(self.fragment.device, offloaded=self.values.is_cpu)
+        stretch: list[Field] = []
+        for field in self.fragment.fields:
+            if stretch and field.offset + field.numel - stretch[0].offset > at_once:
+                yield stretch
+                stretch = []
+            stretch.append(field)
+        yield stretch
+
+    def _shape(self, fields: list[Field], live: Tensor, sync: Sync) -> Tensor:
+        """Return the change of neighboring tensors, shaped on the training device, or on the CPU if the device has no room."""
         outer = self._optimizer  # its options stay in memory when its state is offloaded
         fragment = self.fragment
-        if change.is_cpu and has_streams(fragment.device) and not self._is_only_scaled(name, change, sync):
+        span = slice(fields[0].offset, fields[-1].offset + fields[-1].numel)
+        change = self.values[span] - live[span]
+
+        def by_name(vector: Tensor) -> dict[str, Tensor]:
+            parts = torch.split(vector, [field.numel for field in fields])
+            return {field.name: part.view(field.shape) for field, part in zip(fields, parts, strict=True)}
+
+        is_only_scaled = all(self._is_only_scaled(name, part, sync) for name, part in by_name(change).items())
+        if change.is_cpu and has_streams(fragment.device) and not is_only_scaled:
             with suppress(torch.cuda.OutOfMemoryError):
                 on_device = staging.to(change, fragment.device)
-                sync.shape({name: on_device}, fragment.sender, outer)
+                sync.shape(by_name(on_device), fragment.sender, outer)
                 return staging.copy(change, on_device)
-        sync.shape({name: change}, fragment.sender, outer)
+        sync.shape(by_name(change), fragment.sender, outer)
         return change
 
     def _is_only_scaled(self, name: str, change: Tensor, sync: Sync) -> bool:

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.engine import own_steps, staging
+from lightning_dopt.flat import stacks
 from lightning_dopt.flat.slots import add_each
 from lightning_dopt.outer.bounded import Peaks
 from lightning_dopt.sync.apply import Rebase, Replace
@@ -226,9 +227,9 @@ class Live:
 
 
 def _at_once(anchor: Anchor) -> int:
-    """Return the elements of a batch of own steps. State is offloaded because the device has no room for one."""
+    """Return the elements of a batch of own steps."""
     if anchor.values.device != anchor.fragment.device:
-        return 0
+        return stacks.at_once(anchor.fragment.device, offloaded=True)
     return 1 << 18 if anchor.values.is_cpu else LARGEST
 
 

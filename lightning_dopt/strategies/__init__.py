@@ -94,7 +94,7 @@ _TABLE = {
     "slow_link": _Entry(SlowLinkStrategy, preset={"within": "auto"}),
     "local_sgd": _Entry(LocalSGDStrategy),
     "diloco": _Entry(DiLoCoStrategy),
-    "gossip": _Entry(GossipStrategy),
+    "gossip": _Entry(GossipStrategy, preset={"within": "auto", "order": "auto"}),
     "weighted_gossip": _Entry(WeightedGossipStrategy),
     "compressed_ddp": _Entry(CompressedDDPStrategy),
     "lo_fi": _Entry(LoFiStrategy),

@@ -56,7 +56,8 @@ class DiLoCoStrategy(ReplicaStrategy):
             sent in later rounds. ``None`` sends float32.
         topology: With whom a rank exchanges, such as ``RandomPairs()``; ``None`` means all ranks.
         within: Consecutive ranks with fast links between them, such as the devices of one machine: they average gradients in
-            every step, and only the rounds use the slow links. 1 makes every rank a replica of its own.
+            every step, and only the rounds use the slow links. 1 makes every rank a replica of its own. ``"auto"`` means the
+            devices of a node if there are several nodes.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``.
 
     See :func:`lightning_dopt.plans.diloco` for the source.
@@ -70,11 +71,11 @@ class DiLoCoStrategy(ReplicaStrategy):
         nesterov: bool = True,
         codec: Codec | None = None,
         topology: Topology | None = None,
-        within: int = 1,
+        within: int | Literal["auto"] = 1,
         **options: Any,
     ) -> None:
-        plan = plans.diloco(sync_every, outer_lr, outer_momentum, nesterov, codec, topology, within)
-        super().__init__(plan=plan, **options)
+        plan = plans.diloco(sync_every, outer_lr, outer_momentum, nesterov, codec, topology)
+        super().__init__(plan=plan, within=within, **options)
 
 
 class GossipStrategy(ReplicaStrategy):
@@ -91,7 +92,8 @@ class GossipStrategy(ReplicaStrategy):
         codec: Packs what is sent, such as ``Int8()``; a lossy compressor is wrapped in ``Difference``. ``None`` sends float32.
         correction: Removes the bias of non-IID data: ``"exact_diffusion"`` or ``"gradient_tracking"``; ``"none"`` does not.
         order: ``"atc"`` averages after the optimizer step, ``"cta"`` before the forward pass, ``"awc"`` while computing;
-            ``None`` is what suits the correction.
+            ``None`` is what suits the correction. ``"auto"`` is the same, but ``"awc"`` on several machines without a correction.
+            ``strategy="gossip"`` sets it, and ``within="auto"``.
         sync_every: Optimizer steps between two averages, at least 1.
         rounds: Exchanges with neighbors per average, at least 1; more bring replicas closer together and send more.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``.
@@ -104,12 +106,14 @@ class GossipStrategy(ReplicaStrategy):
         topology: Topology | None = None,
         codec: Codec | None = None,
         correction: CorrectionName | Correction = "none",
-        order: Order | None = None,
+        order: Literal["atc", "cta", "awc", "auto"] | None = None,
         sync_every: int = 1,
         rounds: int = 1,
         **options: Any,
     ) -> None:
-        super().__init__(plan=plans.gossip(topology, codec, correction, order, sync_every, rounds), **options)
+        plan = plans.gossip(topology, codec, correction, None if order == "auto" else order, sync_every, rounds)
+        super().__init__(plan=plan, **options)
+        self._replicas.overlaps = order == "auto"
 
 
 class WeightedGossipStrategy(ReplicaStrategy):
@@ -129,7 +133,7 @@ class WeightedGossipStrategy(ReplicaStrategy):
         weighting: ``"row_stochastic"`` puts the weights into the mixing matrix, and ``"loss"`` into the losses.
         rule: How the matrix is computed; see :class:`~lightning_dopt.topology.NodeWeighted`.
         correction: As for :class:`GossipStrategy`.
-        order: As for :class:`GossipStrategy`.
+        order: ``"atc"``, ``"cta"`` or ``"awc"``, as for :class:`GossipStrategy`.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``.
 
     See :func:`lightning_dopt.plans.weighted_gossip` for the source.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any, Literal
 
 from typing_extensions import override
@@ -14,7 +13,6 @@ from lightning_dopt.engine.placement import Offload
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import TrainerFn, _private, rank_zero_info
 from lightning_dopt.outer import Outer
-from lightning_dopt.plan import Plan
 from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.base import machines
 from lightning_dopt.strategies.machine.options import options_for_site
@@ -93,8 +91,7 @@ class SlowLinkStrategy(ReplicaStrategy):
         _private.let_take_mps(SlowLinkStrategy)
         outer_lr = options.pop("outer_lr", _ABSENT)
         outer_momentum = options.pop("outer_momentum", _ABSENT)
-        self._rounds_within = partial(
-            plans.slow_link,
+        plan = plans.slow_link(
             sync_every,
             fragments=fragments,
             overlap=overlap,
@@ -104,38 +101,17 @@ class SlowLinkStrategy(ReplicaStrategy):
             outer_lr=outer_lr,
             outer_momentum=outer_momentum,
         )
-        # "auto" is resolved in set_world_ranks(), when the nodes are known.
-        self._within = 1
-        if within != "auto":
-            self._within = within
-        super().__init__(plan=self._rounds_within(within=self._within), evaluate=evaluate, offload=offload, **options)
-        # Ranks that skip steps cannot average their gradients.
-        self._follows_nodes = within == "auto" and self.pace is None and not self.leave_out
+        super().__init__(plan=plan, within=within, evaluate=evaluate, offload=offload, **options)
         self._has_chosen_gloo = False
 
-    def _plan_within(self, within: int) -> Plan:
-        """Return the present plan for another number of ranks per replica."""
-        if within == self._within:
-            return self.plan
-        return self.plan._with(syncs=self._rounds_within(within=within).syncs)
-
-    def _set_within(self, within: int) -> None:
-        self.plan = self._plan_within(within)
-        self._within = within
-
     @property
-    def _devices_of_replica(self) -> int:
-        """The number of ranks per replica that ``within="auto"`` means."""
-        if self.num_nodes > 1:
-            return self.num_processes
-        return 1
+    @override
+    def _name_in_notices(self) -> str:
+        return "slow_link"
 
     @override
     def set_world_ranks(self) -> None:
-        """With several nodes, make each a replica, and connect them by gloo."""
-        # After a fit the plan must stay, because checkpoints that are saved later still name it.
-        if self._follows_nodes and self.engine is None:
-            self._set_within(self._devices_of_replica)
+        """Connect several nodes by gloo."""
         may_choose_backend = self.process_group_backend is None and self.num_nodes > 1
         if may_choose_backend and machines.crosses_by_gloo(self.plan, self.num_nodes * self.num_processes):
             _private.set_backend(self, "gloo")
@@ -151,25 +127,11 @@ class SlowLinkStrategy(ReplicaStrategy):
 
     @override
     def setup(self, trainer: Any) -> None:
-        """Give a resumed run the replicas that it began with."""
-        if trainer.state.fn == TrainerFn.FITTING:
-            if self._follows_nodes:
-                self._choose_replicas()
-            elif self._within == 1 and self._devices_of_replica > 1:
-                rank_zero_info(
-                    f"slow_link: each of a node's {self.num_processes} devices is a replica that sends over the link; "
-                    "within='auto' makes them one replica, which sends less"
-                )
+        """Advise ``within`` where several devices share a link."""
+        shares_link = self.num_nodes > 1 and self.num_processes > 1
+        if trainer.state.fn == TrainerFn.FITTING and shares_link and self._replicas.within == 1:
+            rank_zero_info(
+                f"slow_link: each of a node's {self.num_processes} devices is a replica that sends over the link; "
+                "within='auto' makes them one replica, which sends less"
+            )
         super().setup(trainer)
-
-    def _choose_replicas(self) -> None:
-        """Take the ranks per replica from the checkpoint of a resumed run, and otherwise from the nodes."""
-        within = None
-        stored = self._checkpoints.restored_plan
-        if stored is not None:
-            within = machines.within_as_begun(stored, self._plan_within, self.world_size)
-        if within is None:
-            within = self._devices_of_replica
-        self._set_within(within)
-        if within > 1 or self._devices_of_replica > 1:
-            machines.tell_replicas(within)

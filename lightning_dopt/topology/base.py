@@ -39,6 +39,9 @@ class Topology(Part, ABC):
     site_size: int | None = None
     """Number of consecutive ranks in a site with fast links, if messages are first averaged within sites."""
 
+    one_sender: bool = False
+    """Whether the ranks of each machine hold one replica, and one of them sends its messages; see :class:`Hierarchical`."""
+
     agrees: bool = False
     """Whether neighbors get the same result in each round, so that they can share an anchor."""
 

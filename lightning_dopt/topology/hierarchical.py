@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lightning_dopt._utils.checks import check_int
+from lightning_dopt._utils.checks import check_flag, check_int
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.base import Topology
 
@@ -60,27 +60,34 @@ class Hierarchical(Topology):
     means, and all ranks of a machine get the result. Consensus rate, symmetry, stochasticity and period are those of
     ``W_m``.
 
-    Messages: a rank receives from all ranks of its own machine and of neighboring machines. These are
-    ``g (degree + 1) - 1`` messages per round, ``g degree`` of them from other machines. ``between=Complete()`` uses
-    hierarchical communication instead: a mean within each machine, then each rank averages ``1/g`` of the message
-    between machines, then an all-gather within each machine.
+    Messages travel in two levels: a mean within each machine, then each rank mixes ``1/g`` of it between machines, then an
+    all-gather within each machine. So a machine sends each message once. Over a sparse graph, that needs a plain mixing rule and
+    a codec of vectors; otherwise a rank receives from all ranks of its own machine and of neighboring machines.
 
     Args:
         local: ranks per machine, at least 1; consecutive ranks share a machine.
         between: the topology between the ``n / local`` machines.
+        one_sender: whether the ranks of a machine hold one replica, and the first sends its whole messages.
+            :meth:`Plan.across_machines` sets this.
 
     Raises:
         ValueError: an argument outside its range; from ``check``, a world size that ``local`` does not divide or
             ``between`` does not support.
     """
 
-    def __init__(self, local: int, between: Topology) -> None:
+    sends_by_rank = False
+    """Whether a resumed run has begun when each rank sent its own copy over a sparse graph."""
+
+    def __init__(self, local: int, between: Topology, *, one_sender: bool = False) -> None:
         self.local = check_int("Hierarchical", "local", local, 1)
         if not isinstance(between, Topology):
             raise RefusalError(f"Hierarchical(between={between!r}): must be a topology such as Ring()")
         self.between = between
         self.directed, self.complete = between.directed, between.complete
         self.site_size = local if between.complete else None
+        self.one_sender = check_flag("Hierarchical", "one_sender", one_sender)
+        if one_sender:
+            self.one_result = between.one_result
 
     def check(self, n: int) -> None:
         """Raise ``ValueError`` if ``local`` does not divide ``n``, or ``between`` does not support the number of machines."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import uuid
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 import torch
@@ -31,6 +31,7 @@ class Subject:
         family: Strategies of a family refuse the same things.
         options: Besides those that the name sets.
         ranks: Their number.
+        nodes: The machines that they are on.
         replicas: How many of them read different batches; ``None``: all.
         exact: Whether it takes the steps of DDP.
         repeatable: Whether a run gives the same bits every time.
@@ -51,6 +52,7 @@ class Subject:
     optimizer: object = adam
     needs: str | None = None
     around: object = lambda folder: nullcontext({})
+    nodes: int = 1
 
     def make(self, **options):
         if self.name == "ddp":
@@ -69,7 +71,9 @@ class Subject:
     def peer(self):
         """DDP on as many ranks, with the same batches; with the same module where results are compared."""
         adapt = self.adapt if self.exact else unchanged
-        return Subject("ddp", "ddp", ranks=self.ranks, replicas=self.replicas, exact=True, adapt=adapt)
+        return Subject(
+            "ddp", "ddp", ranks=self.ranks, replicas=self.replicas, exact=True, adapt=adapt, nodes=self.nodes
+        )
 
 
 class OneReplica(DDPStrategy):
@@ -268,3 +272,10 @@ SUBJECTS = {EXACT: Subject("compressed_ddp", options={"codec": dopt.Identity()},
         Subject("flexdemo", "flexdemo", {"node_size": 2}, ranks=4),
     )
 }
+
+_BY_MACHINE = {"within": "auto"}
+ON_TWO_NODES = {
+    f"{name} on two nodes": replace(SUBJECTS[name], options=SUBJECTS[name].options | options, ranks=4, nodes=2)
+    for name, options in {EXACT: {}, "gossip": {}, "compressed_ddp": {}, "demo": {}, "local_sgd": _BY_MACHINE}.items()
+}
+"""Two nodes of two devices, where each node is one replica."""

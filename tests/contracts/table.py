@@ -42,7 +42,10 @@ class Run:
         """A Trainer of two epochs, with a strategy of its own."""
         options = {"max_epochs": 2, "default_root_dir": self.folder, **options}
         around = self.contexts.enter_context(self.subject.around(self.folder))
-        return trainer(self.subject.make(**around | self.options), self.subject.ranks, **options)
+        nodes = self.subject.nodes
+        return trainer(
+            self.subject.make(**around | self.options), self.subject.ranks // nodes, num_nodes=nodes, **options
+        )
 
     def fit(self, module, data=None, val=None, ckpt=None, **options):
         """Train on 6 batches a replica and epoch, validate on 2."""

@@ -7,6 +7,7 @@ import traceback
 import warnings
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -16,7 +17,7 @@ import lightning_dopt as dopt
 from tests.contracts import promises
 from tests.contracts.exceptions import is_refused_by_lightning, refusal, warning
 from tests.contracts.page import PAGE, ROWS, page
-from tests.contracts.subjects import EXACT, SUBJECTS
+from tests.contracts.subjects import EXACT, ON_TWO_NODES, SUBJECTS
 from tests.contracts.table import Run, flat
 from tests.support.full import FULL, TURN
 from tests.support.trainer_tools import quiet
@@ -24,6 +25,7 @@ from tests.support.trainer_tools import quiet
 PACKAGE = str(Path(dopt.__file__).parent)
 LAYOUTS = ("diloco", "pipeline", "sharded", "zeroth_order")
 """The strategies that lay a replica out in different ways; every promise is tried with them."""
+EVERY = SUBJECTS | ON_TWO_NODES
 
 
 def cells():
@@ -36,12 +38,17 @@ def cells():
             chosen = FULL or name in turn or (entry.chapter == promises.CHAPTER and name in LAYOUTS)
             if chosen or warning(row, subject) is not None:
                 yield pytest.param(row, name, marks=[pytest.mark.smoke] * (row == "exact_resume"))
+        for turn, name in enumerate(ON_TWO_NODES):
+            if FULL or turn == k % len(ON_TWO_NODES) or row == "exact_resume":
+                yield pytest.param(row, name, marks=[pytest.mark.smoke] * (row == "exact_resume"))
 
 
 def measured(row, subject, rank, folder):
     """The module's tensors and what else was seen."""
     torch.manual_seed(0)
+    node, local = divmod(rank, subject.ranks // subject.nodes)
     with ExitStack() as contexts:
+        contexts.enter_context(mock.patch.dict(os.environ, NODE_RANK=str(node), LOCAL_RANK=str(local)))
         run = Run(subject, rank, folder, contexts)
         return flat(ROWS[row].work(run)), run.seen
 
@@ -52,11 +59,10 @@ _OF_DDP = {}
 
 def work(world, row, name, folder):
     """One rank's result of a cell, or the refusal; and that of DDP."""
-    os.environ["LOCAL_RANK"] = str(world.rank)
     quiet()
     warnings.simplefilter("ignore")
-    subject = SUBJECTS[name]
-    peer = _OF_DDP.setdefault((row, subject.peer.replicas, subject.peer.adapt), {})
+    subject = EVERY[name]
+    peer = _OF_DDP.setdefault((row, subject.peer.replicas, subject.peer.adapt, subject.ranks, subject.nodes), {})
     if ROWS[row].ddp and not peer:
         peer["weights"], peer["seen"] = measured(row, subject.peer, world.rank, folder / "ddp")
     try:
@@ -70,10 +76,9 @@ def work(world, row, name, folder):
 
 def warnings_of(world, row, name, folder):
     """What one rank is told in a cell that ends otherwise than with DDP."""
-    os.environ["LOCAL_RANK"] = str(world.rank)
     with warnings.catch_warnings(record=True) as caught, suppress(AssertionError):
         warnings.simplefilter("always")
-        measured(row, SUBJECTS[name], world.rank, folder)
+        measured(row, EVERY[name], world.rank, folder)
     return [str(each.message) for each in caught]
 
 
@@ -84,7 +89,7 @@ def without_floats(seen):
 @pytest.mark.slow
 @pytest.mark.parametrize(("row", "name"), list(cells()))
 def test_it_works_as_with_ddp_or_is_refused(row, name, tmp_path, ranks):
-    subject = SUBJECTS[name]
+    subject = EVERY[name]
     subject.skip_if_it_cannot_run()
     if (words := warning(row, subject)) is not None:
         said = ranks(warnings_of, subject.ranks, row, name, tmp_path, timeout=100.0)[0]

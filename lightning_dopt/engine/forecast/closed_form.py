@@ -27,7 +27,7 @@ from lightning_dopt.sync.ladder import BITS, FRAGMENTS, RUNGS, IntervalTimes, Ru
 from lightning_dopt.sync.schedules import Every
 from lightning_dopt.sync.transport import TwoPhase, choose, sums
 from lightning_dopt.sync.what import Fragment
-from lightning_dopt.topology.base import Topology
+from lightning_dopt.topology import Hierarchical, Topology
 
 _ROUNDS = 64
 """Rounds in which a changing graph must keep its degree."""
@@ -159,6 +159,8 @@ def _messages(sync: Sync, n: int, shapes: Shapes, link: Link) -> list[_MessageCo
     if n == 1 or sync.what.slot == "buffers":
         return []
     if sync.topology.site_size is not None and sync.topology.site_size < n:
+        return None
+    if isinstance(sync.topology, Hierarchical) and 1 < sync.topology.local < n:
         return None
     if sync.combine.extra_bytes or sync.combine.exchanges(sync.topology, n) != 1:
         return None

@@ -59,6 +59,10 @@ class Forecast:
     """Bytes of :attr:`memory` that ``offload="auto"`` moves to the host if the device is short of memory."""
     pauses: Mapping[str, float] = field(default_factory=dict, kw_only=True)
     """The parts of :attr:`total_seconds` in which ranks wait outside the rounds: start, validations and checkpoints, end."""
+    machine_bytes: int = field(default=0, kw_only=True)
+    """With ``devices``, the payload bytes that leave the first machine for the syncs."""
+    machine_mean_bytes: int = field(default=0, kw_only=True)
+    """The same for the means of replicas."""
 
     @property
     def total_bytes(self) -> int:
@@ -99,6 +103,7 @@ def forecast(
     validate_every: int = 0,
     evaluate: Literal["consensus", "auto"] = "consensus",
     inside_sites: bool = True,
+    devices: int = 1,
 ) -> Forecast:
     """Compute the cost of ``steps`` optimizer steps of a plan, end of training included.
 
@@ -123,6 +128,7 @@ def forecast(
         validate_every: Optimizer steps between two validations or checkpoints of the mean model; 0 means none.
         evaluate: The option of the strategy.
         inside_sites: Whether bytes count that stay inside a site.
+        devices: The ranks of a machine, which share its link. Messages between them take no bandwidth.
 
     Raises:
         ValueError: a plan that does not suit ``n``, parameters it does not find, or a number out of range.
@@ -135,7 +141,10 @@ def forecast(
     if len(each) not in (1, n) or min(each) < 0:
         raise RefusalError(f"forecast(step_seconds={step_seconds!r}): must be one number of at least 0, or {n} of them")
     check_choice("forecast", "evaluate", evaluate, ("consensus", "auto"))
+    if n % check_int("forecast", "devices", devices, 1):
+        raise RefusalError(f"forecast(devices={devices}): must divide the {n} ranks")
     world = AllRanks(n, link)
+    world.per_machine = devices
     world.counts_inside_sites = inside_sites
     named = {name: torch.empty(tuple(shape), dtype=dtype, device=META) for name, shape in parameters.items()}
     engine = SizedEngine(plan, named, world, {"buffers": torch.empty(buffers, device=META)}, lr)
@@ -173,6 +182,8 @@ def forecast(
         rung=engine.fitter.rung if engine.fitter is not None else None,
         offloaded=engine.offloaded(),
         pauses=run.pauses,
+        machine_bytes=world.crossing,
+        machine_mean_bytes=means.crossing if 1 < devices < n else 0,
     )
 
 
@@ -198,7 +209,8 @@ class _DryRun:
         self._rounds_before_step = engine.rounds()
         bytes_before = [rank.ledger.bytes for rank in world.ranks]
         world.run(engine.before_step())
-        world.run(engine.perturb())
+        if engine.has_second_pass:
+            world.run(engine.perturb())
         world.compute(seconds)
         world.run(engine.on_gradients())
         world.run(engine.after_step())

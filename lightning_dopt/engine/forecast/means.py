@@ -76,6 +76,8 @@ class Means:
         self._engine = engine
         self._links = links
         self.bytes = 0
+        self.crossing = 0
+        """The bytes that leave one of several machines."""
         self.seconds = 0.0
 
     def add(self, names: Collection[str]) -> None:
@@ -87,6 +89,7 @@ class Means:
         tensors = [*(engine.parameters[name] for name in names), engine.buffers.lane.live]
         nbytes = sum(tensor.numel() * max(4, tensor.element_size()) for tensor in tensors)
         self.bytes += all_reduce_bytes(nbytes, n) // self._senders
+        self.crossing += all_reduce_bytes(nbytes, n)
         self.seconds += max(link.all_reduce(nbytes, n) for link in self._links)
 
     def add_compressed(self) -> None:
@@ -94,4 +97,5 @@ class Means:
         sites = self._engine.world.size // self._site
         nbytes = compressed_bytes(sum(lane.numel for lane in self._engine.flat.lanes) // self._site)
         self.bytes += all_reduce_bytes(nbytes, sites)
+        self.crossing += all_reduce_bytes(nbytes, sites) * self._engine.world.per_machine
         self.seconds += max(link.all_reduce(nbytes, sites) for link in self._links)

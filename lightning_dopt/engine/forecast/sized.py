@@ -19,7 +19,7 @@ from lightning_dopt.engine.checks import ParameterChecks
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.forecast.in_flight import LONG_RUN, in_flight
-from lightning_dopt.engine.forecast.world import AllRanks
+from lightning_dopt.engine.forecast.world import AllMachines, AllRanks
 from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.lane_runner import LaneRunner
@@ -60,8 +60,11 @@ class SizedLane(LaneRunner):
 
     def _round(self, round_: int) -> Comm[Tensor]:
         """Send and wait for everything in a round."""
-        topology = self.sync.topology
+        topology = self.channel.sync.topology
         label = self.channel.label
+        if self.channel.averages_in is not None:
+            message = torch.empty(self.lane.numel, dtype=self.lane.message_dtype, device=META)
+            yield self.channel.averages_in.all_reduce(message, f"{label}/site")
         if self.world.size == 1:
             return _DONE
         if isinstance(self.channel, SiteChannel):
@@ -152,7 +155,7 @@ class SizedLane(LaneRunner):
         n = channel.world.size
         channel = channel.at(0)
         if channel.transport == "neighbors":
-            topology = self.sync.topology
+            topology = channel.sync.topology
             degree = max(len(topology.receivers(n, j, k)) for j in range(n) for k in range(topology.period(n) or 1))
             return {"neighbors": degree * (channel.nbytes + self._extra_bytes())}
         found = busiest(channel.two_phase, channel.nbytes)
@@ -168,15 +171,16 @@ class SizedLane(LaneRunner):
         """Bytes of the copies that a memory stores for neighbors: two for each neighbor, on the rank with most neighbors."""
         if not self.channel.state.by_neighbor:
             return 0
-        n = self.world.size
-        topology = self.sync.topology
+        channel = self.channel.between if isinstance(self.channel, SiteChannel) else self.channel
+        n = channel.world.size
+        topology = channel.sync.topology
         period = topology.period(n)
         if period is None:
             # Without a period, every rank may become a neighbor.
             copies = 2 * (n - 1)
         else:
             copies = _most_partners(topology.receivers, n, period) + _most_partners(topology.neighbors, n, period)
-        return copies * self.lane.numel * self.lane.message_dtype.itemsize
+        return copies * channel.lane.numel * self.lane.message_dtype.itemsize
 
     def _outer_state(self) -> int:
         if self.outer is None:
@@ -240,6 +244,7 @@ class _SizedFitter(LinkFitter):
 
 class _SizedBuilder(Builder):
     lane_class = SizedLane
+    machines_class = AllMachines
 
 
 class _SizedChecks(ParameterChecks):
@@ -293,7 +298,10 @@ class SizedEngine(Engine):
         self.corrections = []
         self.half.corrections = []
         once = all(correction.passes == 1 for correction in self._bound)
-        self._copies = sum(_gradient_copy(gradient, once) for gradient in self.gradients[0])
+        self.has_second_pass = not once or bool(self.between)
+        # A sync may use the buckets of an earlier one.
+        owners = {id(gradient.copies[0]): gradient for gradient in reversed(self.gradients[0])}
+        self._copies = sum(_gradient_copy(gradient, once) for gradient in owners.values())
         for gradient in self.gradients[0]:
             gradient.copies = [_NoCopy(self.parameters, copy.lane) for copy in gradient.copies]
 

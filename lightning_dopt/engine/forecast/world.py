@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from torch import Tensor
 from typing_extensions import override
@@ -67,6 +68,9 @@ class AllRanks(World):
     """A world that simulates all of its ranks: as one rank while all are equal, as ``n`` ranks from the first difference on."""
 
     counts_inside_sites = True
+    has_parts = True
+    crossing = 0
+    """The payload bytes that have left the first machine."""
 
     def __init__(self, size: int, link: Link | Sequence[Link] | None) -> None:
         super().__init__(0, size)
@@ -127,26 +131,60 @@ class AllRanks(World):
         seconds: list[float],
         sources: list[list[int]] | None = None,
         overhead: bool = False,
+        fast: bool = False,
     ) -> _Transfer:
         loads = self._spread(list(zip(sent, seconds, strict=True)))
         began = []
         for rank, (nbytes, span) in zip(self.ranks, loads, strict=True):
             rank.ledger.count(label, nbytes, overhead)
-            began.append(rank.clock.post(span) - span)
+            began.append(rank.clock.now if fast else rank.clock.post(span) - span)
         if len(self.ranks) == 1:
             sources = None
         return _Transfer(self, label, began, [span for _, span in loads], sources)
+
+    @property
+    def _rows(self) -> Sequence[Sequence[int]]:
+        """The groups of ranks that each run an operation of this world."""
+        return [range(self.size)]
+
+    def _on_shared_link(
+        self, sends: Callable[[int], Mapping[int, int]], sent: list[int], seconds: list[float]
+    ) -> list[float]:
+        """Count the bytes that leave the first machine, and return the durations if each machine's link carries so many.
+
+        Args:
+            sends: Returns the bytes that a rank sends, by receiver.
+            sent: The bytes of each rank, or of one for all.
+            seconds: Their durations on links of their own.
+        """
+        whole = cast(AllRanks, self.whole or self)
+        local = whole.per_machine
+        if local == 1 or self.fast:
+            return seconds
+        leaving = 0
+        for row in self._rows:
+            for position in range(bisect_left(row, local)):
+                leaving += sum(nbytes for j, nbytes in sends(position).items() if row[j] >= local)
+        whole.crossing += leaving
+        link = self._common or Link()
+        return [max(0.0, span + link.transfer(leaving - own)) for own, span in zip(sent, seconds, strict=True)]
+
+    def _in_ring(self, nbytes: int, seconds: list[float]) -> list[float]:
+        return self._on_shared_link(lambda rank: {(rank + 1) % self.size: nbytes}, [nbytes] * len(seconds), seconds)
 
     @override
     def all_reduce(self, tensor: Tensor, label: str, *, overhead: bool = False) -> Pending:
         nbytes = tensor.nbytes
         seconds = [each.all_reduce(nbytes, self.size) for each in self._links]
+        if not overhead:
+            seconds = self._in_ring(all_reduce_bytes(nbytes, self.size), seconds)
         return self._start(label, [all_reduce_bytes(nbytes, self.size)] * len(seconds), seconds, overhead=overhead)
 
     @override
     def all_gather(self, payload: Tensor, label: str) -> Pending:
         nbytes = payload.nbytes
         seconds = [each.all_gather(nbytes, self.size) for each in self._links]
+        seconds = self._in_ring(all_gather_bytes(nbytes, self.size), seconds)
         return self._start(label, [all_gather_bytes(nbytes, self.size)] * len(seconds), seconds)
 
     def gossip(self, nbytes: int, topology: Topology, round_: int, label: str) -> Pending:
@@ -155,6 +193,11 @@ class AllRanks(World):
         sent = [nbytes * out for out, _ in loads]
         most = [max(s, nbytes * len(sources)) for s, (_, sources) in zip(sent, loads, strict=True)]
         seconds = [self._link_of(rank).exchange(each) for rank, each in enumerate(most)]
+
+        def sends(rank: int) -> dict[int, int]:
+            return dict.fromkeys(topology.receivers(self.size, rank, round_), nbytes)
+
+        seconds = self._on_shared_link(sends, sent, seconds)
         return self._start(label, sent, seconds, [sources for _, sources in loads])
 
     def chunks(self, two_phase: TwoPhase, phase: int, label: str) -> Pending:
@@ -168,7 +211,13 @@ class AllRanks(World):
         else:
             sources = [[j for j in ranks if two_phase.chunks[j].nbytes]] * self.size
         seconds = [self._link_of(rank).exchange(max(pair)) for rank, pair in enumerate(zip(sent, got, strict=True))]
-        return self._start(label, sent, seconds, sources)
+
+        def sends(rank: int) -> dict[int, int]:
+            if phase == 0:
+                return {j: chunk.nbytes for j, chunk in enumerate(two_phase.chunks)}
+            return dict.fromkeys(ranks, two_phase.results[rank].nbytes)
+
+        return self._start(label, sent, self._on_shared_link(sends, sent, seconds), sources)
 
     def _degrees(self, topology: Topology, round_: int) -> list[tuple[int, list[int]]]:
         """For each rank, the number of receivers and the ranks that it receives from."""
@@ -213,11 +262,17 @@ class AllRows(AllRanks):
     def __init__(self, whole: AllRanks, rows: Sequence[Sequence[int]]) -> None:
         World.__init__(self, 0, len(rows[0]))
         self.all = whole
+        self._sending = rows
         self._row_of = {rank: (row, k) for row in rows for k, rank in enumerate(row)}
         self._common = whole._common
         self._links = whole._links
         self.uniform = whole.uniform
         self._loads = {}
+
+    @property
+    @override
+    def _rows(self) -> Sequence[Sequence[int]]:
+        return self._sending
 
     @override
     def _start(
@@ -227,6 +282,7 @@ class AllRows(AllRanks):
         seconds: list[float],
         sources: list[list[int]] | None = None,
         overhead: bool = False,
+        fast: bool = False,
     ) -> _Transfer:
         """Start the operation in all rows. The arguments are by position in a row, and are translated to global ranks."""
         places = [self._row_of[rank] for rank in sorted(self._row_of)]
@@ -248,4 +304,17 @@ class AllRows(AllRanks):
         if is_by_position:
             sent = [sent[position] for _, position in places]
             seconds = [seconds[position] for _, position in places]
-        return self.all._start(label, sent, seconds, needed, overhead)
+        if len(self._sending) * self.size < len(places):
+            sent = [sent[rank % len(sent)] if row is self._sending[0] else 0 for rank, (row, _) in enumerate(places)]
+            seconds = [seconds[rank % len(seconds)] for rank in range(len(places))]
+        return self.all._start(label, sent, seconds, needed, overhead, self.fast)
+
+
+class AllMachines(AllRows):
+    """Simulates a :class:`~lightning_dopt.comm.machines.MachineWorld`: only the first rank of each machine sends."""
+
+    def __init__(self, whole: AllRanks, within: int) -> None:
+        rows = [list(range(place, whole.size, within)) for place in range(within)]
+        super().__init__(whole, rows)
+        self.whole = whole
+        self._sending = rows[:1]

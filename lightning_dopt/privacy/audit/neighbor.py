@@ -51,6 +51,8 @@ class Neighbor:
     """
 
     def __init__(self, engine: Engine) -> None:
+        if engine.plan.has_one_sender:
+            raise RefusalError("the audit needs the messages of one rank, and a machine sends their mean; use within=1")
         if len(engine.positions):
             raise RefusalError("the audit needs messages with whole parameters, and this plan sends chosen elements")
         self.engine, self.runner = engine, _audited(engine)

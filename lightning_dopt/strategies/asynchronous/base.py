@@ -43,6 +43,7 @@ class AsyncStrategy(ReplicaStrategy):
         **options: Lightning's own, such as ``checkpoint_io``.
     """
 
+    _takes_within = False
     steps_alone = True
 
     def __init__(self, **options: Any) -> None:

@@ -13,7 +13,7 @@ from lightning_dopt._utils.part import as_part
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.flat.slots import FlatTensors
-from lightning_dopt.lightning import Accelerator, CheckpointIO, ClusterEnvironment, Precision
+from lightning_dopt.lightning import Accelerator, CheckpointIO, ClusterEnvironment, Precision, rank_zero_warn
 from lightning_dopt.strategies.asynchronous.base import AsyncStrategy
 from lightning_dopt.strategies.asynchronous.runtime.async_local import AsyncLocal
 from lightning_dopt.strategies.asynchronous.runtime.hub import check_hub
@@ -21,7 +21,11 @@ from lightning_dopt.strategies.asynchronous.runtime.hub_messages import check_co
 from lightning_dopt.strategies.asynchronous.runtime.hub_methods import delayed_nesterov
 from lightning_dopt.strategies.asynchronous.runtime.hub_rules import HubRule
 from lightning_dopt.strategies.base.collectives import StartMethod
+from lightning_dopt.strategies.base.outer_momentum import rounds_needed
 from lightning_dopt.sync.pace import LocalSteps
+
+_MOMENTUM = 0.9
+"""The outer momentum of the default rule."""
 
 
 class AsyncLocalStrategy(AsyncStrategy):
@@ -97,7 +101,7 @@ class AsyncLocalStrategy(AsyncStrategy):
         self.inner_state = check_choice(name, "inner_state", inner_state, ("keep", "reset"))
 
     def _rule(self, n: int) -> HubRule:
-        return self.rule if self.rule is not None else delayed_nesterov(n)
+        return self.rule if self.rule is not None else delayed_nesterov(n, momentum=_MOMENTUM)
 
     @override
     def set_world_ranks(self) -> None:
@@ -105,6 +109,21 @@ class AsyncLocalStrategy(AsyncStrategy):
         super().set_world_ranks()
         n = self.num_nodes * self.num_processes
         check_hub(self._rule(n), n, self.local_steps)
+
+    @override
+    def _warn_at_start(self) -> None:
+        """Also warn of a run with too few rounds for the momentum of the default rule."""
+        super()._warn_at_start()
+        if self.rule is not None or self.world_size == 1 or not self._trainer.lightning_module.automatic_optimization:
+            return
+        steps = self.total_steps / self.world_size or self._trainer.estimated_stepping_batches
+        needed = rounds_needed(_MOMENTUM)
+        if 0 < steps < needed * self.local_steps.steps:
+            shorter = max(1, int(steps // needed))
+            rank_zero_warn(
+                f"async_local: {steps:.0f} steps are too few for rounds of {self.local_steps.steps} with outer momentum "
+                f"{_MOMENTUM}, and may end worse than on one machine; use local_steps={shorter}, or strategy='async_gossip'"
+            )
 
     @override
     def make_exchange(self, flat: FlatTensors, ledger: Ledger) -> AsyncLocal:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import os
 import re
 import warnings
@@ -17,6 +18,7 @@ from lightning_dopt.combine import Contribution
 from lightning_dopt.comm import plain
 from lightning_dopt.compress import DGC, GrassRows
 from lightning_dopt.compress.base import Compressor
+from lightning_dopt.corrections import FrozenAdam
 from lightning_dopt.corrections.loss_weights import LossWeights, warn_if_scale_free
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.build import selected
@@ -196,6 +198,17 @@ def warn_of_silence(engine: Engine, steps: float, size: int) -> bool:
     return silent
 
 
+def warn_of_dense_run(plan: Plan, steps: float) -> None:
+    """Warn if most of a run of ``steps`` steps passes before 1-bit Adam begins to compress."""
+    for correction in plan.corrections:
+        if isinstance(correction, FrozenAdam) and correction.stable is None and 2 * correction.after > steps:
+            dense = min(correction.after, steps)
+            rank_zero_warn(
+                f"one_bit_adam sends {dense:.0f} of this run's {steps:.0f} steps uncompressed; set dense_steps="
+                f"{math.ceil(steps / 5)}, or use strategy='efficient_adam', which compresses from the first step"
+            )
+
+
 def has_tuner(trainer: Any) -> bool:
     """Return whether a Trainer has one of Lightning's tuners among its callbacks."""
     classes = {kind.__name__ for callback in trainer.callbacks for kind in type(callback).__mro__}
@@ -343,7 +356,7 @@ def check_rows(plan: Plan, inner: list[Optimizer]) -> None:
     Raises:
         ValueError: an optimizer would train other rows.
     """
-    gradients = [sync for sync in plan if sync.what.slot == "gradients"]
+    gradients = [sync for sync in plan.between_replicas() if sync.what.slot == "gradients"]
     codec = next((sync.codec for sync in gradients if isinstance(sync.codec, GrassRows)), None)
     if codec is None:
         return

@@ -425,6 +425,7 @@ class PlanDriver(LoopDriver):
         if not is_known:
             steps = math.inf
         self._has_warned_of_silence = checks.warn_of_silence(self.engine, steps, self.engine.world.size)
+        checks.warn_of_dense_run(self.engine.plan, steps)
         warn_of_few_rounds(self.engine.plan, self.trainer)
 
     def _watch_masks(self) -> None:

@@ -23,7 +23,7 @@ from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.waits import Waiting
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import TrainerFn, TrainerStatus, _private
+from lightning_dopt.lightning import TrainerFn, TrainerStatus, _private, rank_zero_info
 from lightning_dopt.processes import devices, failure, hosted_nodes, launcher, rendezvous
 from lightning_dopt.processes.hangs import Hangs
 from lightning_dopt.processes.stop_signal import StopSignal
@@ -31,6 +31,7 @@ from lightning_dopt.processes.watch import Watch
 from lightning_dopt.strategies.base.checks import refuse_hosted_run, refuse_unequal_loaders
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.flags import FlagExchange, PendingStop
+from lightning_dopt.strategies.base.gain import Gain
 from lightning_dopt.strategies.base.meter import log_total
 from lightning_dopt.strategies.base.options import check_backend, refuse_unknown
 from lightning_dopt.strategies.base.pickling import unused_state
@@ -71,6 +72,7 @@ class BaseStrategy(RankFiles):
     __signature__: inspect.Signature | None
     _watch: Watch | None = None
     _signal: StopSignal | None = None
+    _gain: Gain | None = None
     _of_lightning: Sequence[str] = ()
     _unused: dict[str, Any] | None = None
     """All other attributes, as they were before the first run."""
@@ -246,6 +248,7 @@ class BaseStrategy(RankFiles):
             refuse_unequal_loaders(self._trainer.num_training_batches)
         self._start_training()
         self._warn_at_start()
+        self._gain = Gain(self.ledger, self._complete_steps)
         self._checkpoints.resume.on_train_start(self._trainer)
 
     @override
@@ -394,9 +397,21 @@ class BaseStrategy(RankFiles):
 
     @override
     def on_train_end(self) -> None:
-        """Log the bytes of the whole run."""
+        """Log the bytes of the whole run, and tell the user."""
         super().on_train_end()
+        # The ranks of a site are one machine. Its launcher tells what has left that.
+        has_others = self.world_size > 1 and not self._joins_hosted_runs
+        if self._gain is not None and has_others and (line := self._last_line(self._gain)):
+            rank_zero_info(line)
         log_total(self._trainer, self.ledger)
+
+    @property
+    def _complete_steps(self) -> int:
+        """The steps of the plan, which are fewer than the Trainer's if there are several optimizers."""
+        return int(self._trainer.global_step if self.driver is None else self.driver.engine.step)
+
+    def _last_line(self, gain: Gain) -> str:
+        return gain.line(self._complete_steps)
 
     def _end_watch(self) -> None:
         """Stop watching for failed ranks, and restore the signal handlers."""

@@ -68,6 +68,7 @@ class BilevelStrategy(ReplicaStrategy):
             made; a module with losses, parameters or optimizers that do not form two levels, when a fit starts.
     """
 
+    _takes_within = False
     divides_loss = True
     _steps_by_backward = False
     plan: BilevelPlan

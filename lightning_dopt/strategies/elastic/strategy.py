@@ -94,6 +94,7 @@ class ElasticStrategy(ReplicaStrategy):
         ImportError: torchft is not installed, when training starts.
     """
 
+    _takes_within = False
     steps_alone = True
     consensus_class = AnchorModel
     _engine_class = ElasticEngine

@@ -67,6 +67,8 @@ class PlannedStrategy(ReplicaStrategy):
     See :func:`lightning_dopt.strategies.planned.planner.choose` for the rule.
     """
 
+    _takes_within = False
+
     def __init__(
         self,
         prefer: Prefer = "time",

@@ -36,11 +36,13 @@ def with_data_sizes(plan: Plan, trainer: Trainer, begun: str | None) -> Plan:
 
     counts: list[Any] = plain.all_gather(_examples(trainer))
     if None in counts:
-        return data_weights.with_equal_weights(plan, len(counts))
+        return data_weights.with_equal_weights(plan, len(counts) // plan.within)
     if 0 in counts:
         raise RefusalError(f"weighted gossip: rank {counts.index(0)} has no training examples; give each rank some")
+    counts = [sum(counts[first : first + plan.within]) for first in range(0, len(counts), plan.within)]
+    owners = "ranks" if plan.within == 1 else "machines"
     sizes = ", ".join(map(str, counts))
-    rank_zero_info(f"Weighted gossip: the ranks have {sizes} examples, so their weights are {_as_shares(counts)}.")
+    rank_zero_info(f"Weighted gossip: the {owners} have {sizes} examples, so their weights are {_as_shares(counts)}.")
     graphs = [part for part in data_weights.components(plan) if isinstance(part, UndirectedGraph)]
     if graphs and trainer.is_global_zero:
         rule: Any = getattr(data_weights.uncounted(plan)[0], "rule", "metropolis")

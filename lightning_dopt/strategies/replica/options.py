@@ -14,6 +14,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.strategies.replica.pacer import check_pace
+from lightning_dopt.sync.two_levels import check_fixed_ranks
 
 if TYPE_CHECKING:
     from lightning_dopt.strategies.replica.strategy import ReplicaStrategy
@@ -34,6 +35,7 @@ def given_plan(owner: str, syncs: tuple[Sync | Plan, ...], plan: Plan | str | No
 def check_tolerance(strategy: ReplicaStrategy) -> None:
     """Refuse options for slow and lost ranks that cannot work with any number of ranks."""
     name = type(strategy).__name__
+    check_fixed_ranks(strategy.plan, strategy.may_miss_ranks)
     # These two are called only for their checks.
     make_links(0, 1, strategy.on_lost_peer, _patience_of_links(strategy), strategy.rest, name)
     make_leave_out(name, strategy.leave_out, strategy.patience, 1, strategy.on_lost_peer)

@@ -18,6 +18,7 @@ from lightning_dopt.comm.link import LinkClock
 from lightning_dopt.comm.links import REST, OnLostPeer
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.placement import Offload, check_offload
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import conform_states
 from lightning_dopt.lightning import (
     Accelerator,
@@ -28,6 +29,7 @@ from lightning_dopt.lightning import (
     TrainerFn,
     TrainerStatus,
     _private,
+    rank_zero_info,
 )
 from lightning_dopt.plan import Plan, StateDtype, Sync
 from lightning_dopt.processes.stop_signal import StopSignal
@@ -42,9 +44,11 @@ from lightning_dopt.strategies.base.collectives import Collectives, StartMethod
 from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.driver import make_engine
 from lightning_dopt.strategies.base.embeddings import with_dense_tables
+from lightning_dopt.strategies.base.gain import Gain
 from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.base.meter import check_step_seconds
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
+from lightning_dopt.strategies.base.replicas import Replicas
 from lightning_dopt.strategies.base.start import share_start
 from lightning_dopt.strategies.base.user_collectives import UserCollectives
 from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
@@ -112,6 +116,10 @@ class ReplicaStrategy(Collectives):
         state_dtype: ``"bfloat16"`` halves outer momentum and residuals; see :class:`~lightning_dopt.Plan`. ``None``: as the plan.
         shard_outer: Divide the state of outer optimizers among the ranks of a site; see there. ``None``: as the plan.
         last_round: End with a compressed round instead of a mean in float32; see there. ``None``: as the plan.
+        within: Consecutive ranks with fast links between them, such as the devices of one machine. They average their gradients in
+            every step and form one replica, and the plan runs between these replicas. ``"auto"`` means the devices of a node if
+            there are several nodes, and 1 otherwise. ``None`` means ``"auto"`` if the plan keeps all replicas equal, as with
+            compressed gradients, and 1 otherwise. A resumed run keeps the replicas that it began with.
 
     Raises:
         ValueError: an argument or a plan that cannot work, when the strategy or the Trainer is made.
@@ -121,6 +129,8 @@ class ReplicaStrategy(Collectives):
     _engine_class: type[Engine] = Engine
     _steps_by_backward = True
     """Whether the gradients of a backward pass show which weights are trained."""
+    _takes_within = True
+    """Whether this class leaves it to the option ``within`` which ranks form a replica."""
     writes = True
     """Whether this rank takes part in writing checkpoints."""
     rescued: str | None = None
@@ -173,9 +183,13 @@ class ReplicaStrategy(Collectives):
         state_dtype: StateDtype | None = None,
         shard_outer: bool | None = None,
         last_round: bool | None = None,
+        within: int | Literal["auto"] | None = None,
     ) -> None:
         name = type(self).__name__
-        self.plan: Plan = given_plan(name, syncs, plan)
+        if not self._takes_within and within is not None:
+            raise RefusalError(f"{name}(within={within!r}): arranges its ranks by itself; remove within")
+        self._replicas = Replicas(name, within)
+        self.plan: Plan = self._replicas.fixed(given_plan(name, syncs, plan))
         self.plan = self.plan.with_options(state_dtype=state_dtype, shard_outer=shard_outer, last_round=last_round)
         if pace is not None:  # slow ranks skip the steps between rounds, so these must be known
             self.plan = self.plan.with_options(fit_link=False)
@@ -236,7 +250,43 @@ class ReplicaStrategy(Collectives):
     def set_world_ranks(self) -> None:
         """Refuse options that do not suit the number of ranks. Called when the Trainer is made, before any process starts."""
         super().set_world_ranks()
+        # After a fit the plan must stay, because checkpoints that are saved later still name it.
+        if self.engine is None:
+            self._arrange()
         check_ranks(self)
+
+    @property
+    def may_miss_ranks(self) -> bool:
+        """Whether a step or a round may take place without some ranks."""
+        return self.tolerant or self.patience is not None or self.leave_out > 0 or self.pace is not None
+
+    def _arrange(self, module: LightningModule | None = None) -> None:
+        """Fit the plan to the nodes, or with a module to the checkpoint of a resumed run."""
+        if not self._takes_within or self.may_miss_ranks:
+            return
+        begun = None
+        per_machine = self.num_processes
+        if module is not None:
+            begun = self._checkpoints.restored_plan
+            if any(getattr(callback, "reads_own_messages", False) for callback in self._trainer.callbacks):
+                per_machine = 1
+        self.plan = self._replicas.arrange(self.plan, self.num_nodes, per_machine, module, begun)
+
+    def _settle_plan(self, module: LightningModule) -> None:
+        """Fill in what the plan leaves to the machines, the data and the model. Collective."""
+        self._arrange(module)
+        if self._replicas.notice:
+            rank_zero_info(f"{self._name_in_notices}: {self._replicas.notice}")
+        begun = self._checkpoints.restored_plan
+        if uncounted(self.plan):
+            self._uncounted_plan = self.plan
+        if self._uncounted_plan is not None:
+            self.plan = with_data_sizes(self._uncounted_plan, self._trainer, begun)
+        self.plan = with_dense_tables(self.plan, module, begun)
+
+    @property
+    def _name_in_notices(self) -> str:
+        return type(self).__name__
 
     @override
     def _make_groups(self) -> None:
@@ -270,6 +320,7 @@ class ReplicaStrategy(Collectives):
         assert self.world is not None
         self._device = super().root_device
         self.world.ledger = self._new_ledger()
+        self.world.per_machine = self.num_processes if self.num_nodes > 1 else 1
         self.world.clock = LinkClock(self.link) if self.link is not None else None
         with self._name_failed_rank("comparison of options"):
             refuse_unequal_ranks(self._options(), module)
@@ -278,11 +329,7 @@ class ReplicaStrategy(Collectives):
         if not self.restore_checkpoint_after_setup:
             # The loaded weights are freed before the engine allocates anchors and memories.
             _private.release_loaded_weights(trainer)
-        if uncounted(self.plan):
-            self._uncounted_plan = self.plan
-        if self._uncounted_plan is not None:
-            self.plan = with_data_sizes(self._uncounted_plan, trainer, self._checkpoints.restored_plan)
-        self.plan = with_dense_tables(self.plan, module, self._checkpoints.restored_plan)
+        self._settle_plan(module)
         if self._resumed:
             release_freed_memory()
         else:
@@ -641,6 +688,11 @@ class ReplicaStrategy(Collectives):
         """Leave one model on all ranks, also after the module's own hook."""
         self.after_training_callbacks()
         super().on_train_end()
+
+    @override
+    def _last_line(self, gain: Gain) -> str:
+        can_gather = self.in_step and not self.interrupted
+        return gain.line(self._complete_steps, self.engine, self.gather if can_gather else None)
 
     @override
     def on_exception(self, exception: BaseException) -> None:

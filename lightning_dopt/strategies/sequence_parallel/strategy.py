@@ -53,6 +53,8 @@ class SequenceParallelStrategy(ReplicaStrategy):
             first step.
     """
 
+    _takes_within = False
+
     def __init__(
         self,
         size: int = 2,

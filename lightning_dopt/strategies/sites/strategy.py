@@ -538,6 +538,7 @@ class SiteStrategy(AtSite, ReplicaStrategy):
         ValueError: an option or a plan that cannot work; before training, a run with another secret, plan or model.
     """
 
+    _takes_within = False
     _engine_class = MachineEngine
     _can_be_single = True
 

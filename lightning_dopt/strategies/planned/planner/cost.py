@@ -6,7 +6,7 @@ import functools
 import math
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from itertools import accumulate
 from typing import Any
 
@@ -93,21 +93,31 @@ class Candidate:
             return 'strategy = "ddp"'
         if self.method == "slow_link":
             return f"strategy = dopt.SlowLinkStrategy{self.name.removeprefix('slow_link')}"
-        return f"strategy = dopt.ReplicaStrategy(plan=dopt.plans.{self.name})"
+        of_plan, of_strategy = self._by_owner
+        more = "".join(f", {option}={value!r}" for option, value in of_strategy.items())
+        return f"strategy = dopt.ReplicaStrategy(plan=dopt.plans.{name_of(self.method, of_plan)}{more})"
+
+    @property
+    def _by_owner(self) -> tuple[Options, Options]:
+        """The options of the method's function, and those that only the strategy takes."""
+        if self.method in evidence.GRADIENTS and "within" in self.options:
+            return _without_within(self.options), {"within": self.options["within"]}
+        return self.options, {}
 
     @property
     def yaml(self) -> str:
         """The line that fixes this choice below ``trainer:`` in a configuration file of any ``LightningCLI``."""
         if self.method == "ddp":
             return "strategy: ddp"
-        options = dict(self.options)
+        of_plan, of_strategy = self._by_owner
+        options = dict(of_plan)
         if "codec" in options:
             codec = known(Codec)[str(options["codec"])]
             options["codec"] = f"{{class_path: lightning_dopt.compress.{codec.__name__}}}"
         if self.method == "slow_link":
             return f"strategy: {_with_class_path('SlowLinkStrategy', options)}"
         plan = _with_class_path(f"plans.{self.method}", options)
-        return f"strategy: {_with_class_path('ReplicaStrategy', {'plan': plan})}"
+        return f"strategy: {_with_class_path('ReplicaStrategy', {'plan': plan, **of_strategy})}"
 
     def more_steps(self) -> tuple[float, float, float]:
         """Steps to the loss that DDP has at the end, as a multiple of DDP's: at least, probably, at most; infinite if unknown."""
@@ -152,7 +162,14 @@ def _with_class_path(name: str, options: Options) -> str:
 
 def plan_of(method: str, options: Options) -> Plan:
     """Create the plan of a method; for DDP the one that does the same."""
-    return Plan([Sync(what="gradients")]) if method == "ddp" else plans.published()[method](**options)
+    if method == "ddp":
+        return Plan([Sync(what="gradients")])
+    plan = plans.published()[method](**_without_within(options))
+    return plan.across_machines(int(options.get("within", 1)))
+
+
+def _without_within(options: Options) -> Options:
+    return {option: value for option, value in options.items() if option != "within"}
 
 
 def codec_of(method: str, options: Options) -> str:
@@ -169,7 +186,7 @@ def overlap_of(method: str, options: Options) -> int:
 def candidate(method: str, options: Options, run: Workload) -> Candidate:
     """Forecast the cost and the loss of a method, which must be one that :func:`choose` considers."""
     every = int(options.get("sync_every", 1))
-    cost = _gradients(method, run) if method in evidence.GRADIENTS else _rounds(method, options, run)
+    cost = _gradients(method, options, run) if method in evidence.GRADIENTS else _rounds(method, options, run)
     nbytes, waiting = cost
     encoding = _encoding(method, options, run) / every
     fixed = run.step_seconds + _jitter(method, options, run)
@@ -251,8 +268,10 @@ def _jitter(method: str, options: Options, run: Workload) -> float:
 # ---------------------------------------------------------------------- bytes and waiting per step: least, likely, most
 
 
-def _gradients(method: str, run: Workload) -> tuple[float, tuple[float, ...]]:
+def _gradients(method: str, options: Options, run: Workload) -> tuple[float, tuple[float, ...]]:
     """Gradients travel in buckets during the backward pass: the first leaves when it is full, the last one after the pass."""
+    if "within" in options:  # a node then sends as one rank
+        run = replace(run, n=run.n // int(options["within"]), within=1)
     message = _message(method, run)
     whole = message.seconds_per_step
     latency = min(whole, run.link.all_reduce(0, run.n) if method in ("ddp", "powersgd") else run.link.latency)
@@ -308,7 +327,7 @@ def _rounds(method: str, options: Options, run: Workload) -> tuple[float, tuple[
 
 def between_replicas(method: str, options: Options, run: Workload) -> ClosedForm:
     """Forecast the rounds of a method with local steps. A site counts as one rank: links inside it take no time."""
-    plan = plan_of(method, {option: value for option, value in options.items() if option != "within"})
+    plan = plan_of(method, _without_within(options))
     within = int(options.get("within", 1))
     link = run.link if within > 1 else _shared_link(run)
     found = closed_form(plan, run.n // within, run.coarse, link, run.step_seconds)

@@ -20,15 +20,17 @@ GATHERED = 8
 
 def calls(run: Workload) -> tuple[list[Call], dict[str, str]]:
     """Return the calls to forecast, and the reason against each method that has none."""
-    found: list[Call] = [("ddp", {}), ("compressed_ddp", {})]
+    by_node: Options = {"within": run.within} if run.has_sites else {}
+    senders = run.n // int(by_node.get("within", 1))
+    found: list[Call] = [("ddp", {}), ("compressed_ddp", by_node)]
     dropped: dict[str, str] = {}
     if factor_bytes(run) < run.count:
-        found.append(("powersgd", {}))
+        found.append(("powersgd", by_node))
     else:
         dropped["powersgd"] = "the matrices are so narrow that their factors take more bytes than 8 bits"
     for method in ("terngrad", "drive"):
-        if run.n <= GATHERED:
-            found.append((method, {}))
+        if senders <= GATHERED:
+            found.append((method, by_node))
         else:
             dropped[method] = f"every rank gets the messages of all others, too many with more than {GATHERED} ranks"
     sites: list[Options] = [{}, {"within": run.within}] if run.has_sites else [{}]

@@ -1,0 +1,100 @@
+"""A world in which each machine is one rank.
+
+All ranks of a machine hold one replica, so they form the same messages. The first of them sends these over the link, and passes on
+what it receives. A message is never put together from the bytes of several ranks, which may differ on unlike GPUs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from typing_extensions import override
+
+from lightning_dopt.comm.link import Link
+from lightning_dopt.comm.world import Pending, World
+
+
+class MachineWorld(World):
+    """The machines of a world. Creating it is collective.
+
+    Args:
+        whole: All ranks.
+        within: The number of consecutive ranks on each machine.
+    """
+
+    def __init__(self, whole: World, within: int) -> None:
+        super().__init__(whole.rank // within, whole.size // within, whole.clock)
+        self.whole = whole
+        self.ledger = whole.ledger
+        self.inside = whole.site(within)
+        self.between = whole.counterparts(within)
+        self._sends = self.inside.rank == 0
+
+    @property
+    @override
+    def link(self) -> Link | None:
+        return self.between.link
+
+    def _start(self, label: str, send: Callable[[], Pending], empty: Callable[[], Any]) -> Pending:
+        """Start an operation between the machines. ``empty`` returns memory for its result, on the ranks that do not send."""
+        if self._sends:
+            return _PassedOn(self.inside, label, send().wait)
+        return _PassedOn(self.inside, label, empty)
+
+    @override
+    def all_reduce(self, tensor: Tensor, label: str, *, overhead: bool = False) -> Pending:
+        return self._start(label, lambda: self.between.all_reduce(tensor, label, overhead=overhead), lambda: tensor)
+
+    @override
+    def all_reduce_max(self, tensor: Tensor, label: str) -> Pending:
+        return self._start(label, lambda: self.between.all_reduce_max(tensor, label), lambda: tensor)
+
+    @override
+    def all_gather(self, payload: Tensor, label: str) -> Pending:
+        shape = (self.size, *payload.shape)
+        return self._start(label, lambda: self.between.all_gather(payload, label), lambda: payload.new_empty(shape))
+
+    @override
+    def exchange(
+        self,
+        send: Mapping[int, Tensor],
+        receive: Mapping[int, int],
+        label: str,
+        boxes: Mapping[int, Tensor] | None = None,
+    ) -> Pending:
+        def empty() -> dict[int, Tensor]:
+            if boxes is not None:
+                return {j: boxes[j] for j in receive}
+            device = next((message.device for message in send.values()), None)
+            return {j: torch.empty(length, dtype=torch.uint8, device=device) for j, length in receive.items()}
+
+        return self._start(label, lambda: self.between.exchange(send, receive, label, boxes), empty)
+
+
+class _PassedOn(Pending):
+    """A result that the first rank of a machine receives, and then broadcasts: a tensor, or tensors by their senders."""
+
+    def __init__(self, inside: World, label: str, receive: Callable[[], Any]) -> None:
+        self.inside = inside
+        self.label = label
+        self._receive = receive
+        self._result: Any = None
+        self._broadcasts: Sequence[Pending] | None = None
+
+    @override
+    def pass_on(self) -> None:
+        if self._broadcasts is not None:
+            return
+        result = self._result = self._receive()
+        tensors = [result] if isinstance(result, Tensor) else [result[j] for j in sorted(result)]
+        self._broadcasts = [self.inside.broadcast(tensor, f"{self.label}/site") for tensor in tensors]
+
+    @override
+    def wait(self) -> Any:
+        self.pass_on()
+        for broadcast in self._broadcasts or ():
+            broadcast.wait()
+        return self._result

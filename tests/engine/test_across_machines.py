@@ -1,0 +1,172 @@
+"""M machines of G ranks equal M single ranks with G times the batch, and send what those would."""
+
+import copy
+import warnings
+
+import pytest
+import torch
+
+import lightning_dopt as dopt
+from lightning_dopt import Plan, Simulation, Sync, plans
+from lightning_dopt.comm import lockstep
+from lightning_dopt.engine.forecast import forecast
+from lightning_dopt.topology import Hierarchical, OnePeerExponential, Ring
+from tests.support.device_plans import PARTS, accepted, plan_of, world_size
+from tests.support.published_plans import MADE
+
+DEVICES, STEPS = 2, 7
+SHAPES = {"body.weight": (48, 40), "body.bias": (48,), "head.weight": (16, 48)}
+MODEL = 4 * (48 * 40 + 48 + 16 * 48)
+REFUSED = {"nothing": "sends nothing"}
+QUICK = ["gossip", "gradient_tracking", "local_sgd", "compressed_ddp", "powersgd", "distributed_lion"]
+NAMES = [*PARTS, *(name for name in MADE if name not in PARTS)]
+
+
+def drawn(shape, seed):
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
+
+
+def simulation(plan, n, batches=1, per_machine=1, **options):
+    """Each of ``n`` ranks takes the mean gradient of so many consecutive batches."""
+
+    def init(rank):
+        return {name: 0.1 * drawn(shape, 0) for name, shape in SHAPES.items()}
+
+    def backward(rank, weights, step):
+        for p in weights.values():
+            own = range(rank * batches, (rank + 1) * batches)
+            p.grad = sum(p.detach() + drawn(p.shape, 100 * step + batch) for batch in own) / batches
+
+    made = Simulation(plan, n, init, backward, accepted(plan), **options)
+    for world in made.worlds:
+        world.per_machine = per_machine
+    return made
+
+
+def weights(run):
+    return torch.cat([run.stacked(name).flatten(1) for name in SHAPES], dim=1)
+
+
+def leaving(run, ranks):
+    return sum(world.ledger.crossing for world in run.worlds[:ranks])
+
+
+def machines_for(plan):
+    try:
+        plan.check(4)
+    except ValueError:
+        return world_size(plan)
+    return 4
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name not in QUICK)) for name in NAMES])
+def test_machines_equal_single_ranks_with_their_batches(name):
+    plan = plan_of(name)
+    if name in REFUSED:
+        with pytest.raises(ValueError, match=f"within=2: .*{REFUSED[name]}.*; use within=1"):
+            plan.across_machines(DEVICES)
+        return
+    count = machines_for(plan)
+    across = plan.across_machines(DEVICES)
+    assert across.between_replicas() == plan
+    single = simulation(plan, count, batches=DEVICES).run(STEPS).finish()
+    machines = simulation(across, count * DEVICES, per_machine=DEVICES).run(STEPS).finish()
+    assert torch.equal(weights(machines)[::DEVICES], weights(machines)[1::DEVICES])
+    if across.has_one_sender:
+        assert torch.equal(weights(machines)[::DEVICES], weights(single))
+        assert machines.worlds[0].ledger.crossing == leaving(single, 1)
+        return
+    # In shares, a lossy codec has other blocks.
+    way = (weights(single) - weights(simulation(plan, count))).norm()
+    is_exact = all(sync.codec.exact for sync in plan)
+    assert (weights(machines)[::DEVICES] - weights(single)).norm() <= (1e-5 if is_exact else 0.5) * way
+    assert leaving(machines, DEVICES) <= 1.25 * leaving(single, 1)
+
+
+@pytest.mark.parametrize("options", [{}, {"order": "awc"}, {"rounds": 2}, {"correction": "gradient_tracking"}], ids=str)
+def test_a_sparse_hierarchy_keeps_its_matrix_and_sends_each_message_once(options):
+    by_rank = Hierarchical(2, OnePeerExponential())
+    by_rank.sends_by_rank = True
+    topologies = (Hierarchical(2, OnePeerExponential()), by_rank)
+    once, copies = (simulation(plans.gossip(each, **options), 8, per_machine=2).run(STEPS) for each in topologies)
+    torch.testing.assert_close(weights(once), weights(copies), rtol=0, atol=1e-5)
+    messages = 2 if {"rounds", "correction"} & set(options) else 1
+    assert leaving(once, 2) == STEPS * messages * MODEL
+    assert leaving(copies, 2) == 4 * leaving(once, 2)
+
+
+def earlier_hierarchy():
+    topology = Hierarchical(2, Ring())
+    topology.sends_by_rank = True
+    return plans.gossip(topology, dopt.Int8()), plans.gossip(Hierarchical(2, Ring()), dopt.Int8())
+
+
+def earlier_shares():
+    plan = plans.diloco(2, codec=dopt.LowRank(2), within=2)
+    rounds = Sync(**plan.syncs[1].arguments() | {"topology": Hierarchical(2, dopt.Complete())})
+    return Plan([plan.syncs[0], rounds]), plan
+
+
+@pytest.mark.parametrize("make", [earlier_hierarchy, earlier_shares])
+@pytest.mark.parametrize("began_earlier", [True, False])
+def test_a_resumed_run_keeps_its_levels(make, began_earlier):
+    earlier, present = make()
+    whole = simulation(earlier if began_earlier else present, 8).run(3)
+    resumed = simulation(present, 8)
+    lockstep([engine.wait_pending() for engine in whole.engines])
+    with warnings.catch_warnings(record=True) as said:
+        warnings.simplefilter("always")
+        for rank in range(8):
+            for name, weight in resumed.replicas[rank].items():
+                weight.data.copy_(whole.replicas[rank][name])
+            resumed.optimizers[rank].load_state_dict(copy.deepcopy(whole.optimizers[rank].state_dict()))
+            resumed.engines[rank].load_state_dict(copy.deepcopy(whole.engines[rank].state_dict()))
+    assert any("continues as it began" in str(each.message) for each in said) == began_earlier
+    assert torch.equal(weights(resumed.run(3)), weights(whole.run(3)))
+
+
+@pytest.mark.parametrize("within", [1, 2])
+@pytest.mark.parametrize("name", [*QUICK, "diloco", "choco_sgd"])
+def test_a_forecast_counts_the_same_bytes_between_machines(name, within):
+    plan = plan_of(name).across_machines(within)
+    run = simulation(plan, 8, per_machine=2).run(4).finish()
+    cost = forecast(plan, 8, SHAPES, 4, devices=2)
+    assert cost.machine_bytes == leaving(run, 2) > 0
+    assert cost.bytes == [world.ledger.bytes for world in run.worlds]
+
+
+def test_ranks_of_a_machine_share_its_link_in_a_forecast():
+    one_model_a_second = dopt.Link(8e-6 * MODEL)
+
+    def seconds(plan):
+        return forecast(plan, 8, SHAPES, 3, one_model_a_second, 1.0, devices=4).seconds / 3
+
+    assert seconds(plans.gossip()) == pytest.approx(1 + (1 + 2 + 4) / 3)
+    assert seconds(plans.gossip().across_machines(4)) == pytest.approx(2)
+    assert seconds(plans.gossip(order="awc").across_machines(4)) == pytest.approx(1)
+
+
+def test_the_rule_of_slow_link_acts_between_machines_with_a_codec_of_matrices():
+    options = {"sync_every": 2, "codec": dopt.LowRank(2)}
+    machines = simulation(plans.slow_link(within=2, **options), 8).run(STEPS)
+    single = simulation(plans.slow_link(**options), 4, batches=2).run(STEPS)
+    assert torch.equal(weights(machines)[::2], weights(single))
+
+
+@pytest.mark.parametrize(
+    ("make", "words"),
+    [
+        (lambda: plans.gossip(Hierarchical(2, Ring())).across_machines(2), "groups the ranks already"),
+        (lambda: plans.diloco(within=2).across_machines(4), "groups the ranks already"),
+        (lambda: plans.fedce(errors="plus").across_machines(2), "errors on its own data"),
+        (lambda: plans.gossip().across_machines(3).check(4), "must divide the world size 4"),
+        (lambda: plans.gossip(Hierarchical(2, Ring(), one_sender=True)), "use within="),
+        (lambda: dopt.GossipStrategy(Ring(), within=2, on_lost_peer="continue"), "needs all ranks in every step"),
+        (lambda: dopt.CompressedDDPStrategy(within=2, leave_out=1), "needs all ranks in every step"),
+        (lambda: dopt.GossipStrategy(within="node"), "must be 'auto' or"),
+        (lambda: dopt.PlannedStrategy(within=2), "remove within"),
+    ],
+)
+def test_refusals(make, words):
+    with pytest.raises(ValueError, match=words):
+        make()
