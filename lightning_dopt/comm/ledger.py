@@ -38,7 +38,7 @@ class Ledger:
     """Payload bytes sent to single ranks, by rank, since the fit began here. Collectives take ways of their own."""
     latencies: int = field(default=0, compare=False)
     """How often, since then, the latency of a link has passed while payload traveled: ``2 (n-1)`` times in a ring all-reduce."""
-    crossing: int = field(default=0, compare=False)
+    crossing: int = field(default=0, compare=False, kw_only=True)
     """The bytes that have left this rank's machine since then, with overhead. A collective counts as a ring over the ranks."""
     _spans: list[tuple[str, Any, Any]] = field(default_factory=list, repr=False, compare=False)
     waits: Waits = field(default_factory=Waits, repr=False, compare=False)

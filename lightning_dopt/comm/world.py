@@ -81,7 +81,7 @@ class World(ABC):
     """Times the messages of some syncs, in this world and its parts."""
     per_machine = 1
     """The number of consecutive ranks that share a link; see :attr:`Ledger.crossing`. Parts use that of the whole."""
-    members: Sequence[int] = ()
+    _in_whole: Sequence[int] = ()
     """In a part, the numbers that its ranks have in the whole."""
     has_parts = False
     """Whether :meth:`part` is possible."""
@@ -137,7 +137,7 @@ class World(ABC):
         if name not in self.parts:
             self.parts[name] = self._make_part(rows)
             self.parts[name].whole = self
-            self.parts[name].members = next(row for row in rows if self.rank in row)
+            self.parts[name]._in_whole = next(row for row in rows if self.rank in row)
         made = self.parts[name]
         made.fast = fast
         # These are set at each call, since the owner may have replaced them.
@@ -155,7 +155,7 @@ class World(ABC):
 
     def _count_crossing(self, sent: Mapping[int, int]) -> None:
         """Count those of the bytes for each rank that leave this machine."""
-        members = self.members or range(self.size)
+        members = self._in_whole or range(self.size)
         per_machine = (self.whole or self).per_machine
         machine = members[self.rank] // per_machine
         self.ledger.crossing += sum(nbytes for j, nbytes in sent.items() if members[j] // per_machine != machine)

@@ -13,13 +13,14 @@ from lightning_dopt.flat.slots import copy_each
 
 T = TypeVar("T")
 
+WITHOUT_LAUNCHES = ("cpu", "meta")
 ELEMENTS = 1 << 22
 """The most elements of a stack, which is a copy. A kernel for so many takes longer than its launch."""
 
 
 def at_once(device: torch.device, offloaded: bool = False) -> int:
     """Return the elements of a stack on a device: 0 without launches, and fewer if it lacks room for the state of rounds."""
-    if device.type in ("cpu", "meta"):
+    if device.type in WITHOUT_LAUNCHES:
         return 0
     return ELEMENTS // 16 if offloaded else ELEMENTS
 

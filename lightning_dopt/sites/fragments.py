@@ -19,7 +19,7 @@ from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.packing import Packing
 from lightning_dopt.engine import staging
-from lightning_dopt.flat.slots import Field, middle
+from lightning_dopt.flat.slots import Field, copy_each, middle
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Sync
 from lightning_dopt.sync.ladder import codec_of
@@ -267,7 +267,13 @@ class FlatFragment:
     def flatten(self, tensors: Mapping[str, Tensor], device: torch.device | str = "cpu") -> Tensor:
         """Return the vector of its tensors. Variances of BatchNorm become second moments, which can be averaged."""
         flat = torch.empty(self.numel, dtype=self.dtype, device=device)
-        views = {field.name: staging.copy(field.of(flat), tensors[field.name]) for field in self.fields}
+        views = {field.name: field.of(flat) for field in self.fields}
+        sources = [tensors[name] for name in views]
+        if sources and not flat.is_cpu and all(source.device == flat.device for source in sources):
+            copy_each(list(views.values()), sources)
+        else:
+            for view, source in zip(views.values(), sources, strict=True):
+                staging.copy(view, source)
         for variance, mean in self._moments:
             views[variance].addcmul_(views[mean], views[mean])
         return flat

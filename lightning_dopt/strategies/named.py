@@ -113,7 +113,8 @@ class GossipStrategy(ReplicaStrategy):
     ) -> None:
         plan = plans.gossip(topology, codec, correction, None if order == "auto" else order, sync_every, rounds)
         super().__init__(plan=plan, **options)
-        self._replicas.overlaps = order == "auto"
+        if order == "auto":
+            self._replicas.overlaps = True
 
 
 class WeightedGossipStrategy(ReplicaStrategy):

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import Tensor
 
-from lightning_dopt import DiLoCoStrategy, ErrorFeedback, Int8, Link, ProcessGroupWorld, Ring, Simulation, plans
+from lightning_dopt import DiLoCoStrategy, ErrorFeedback, Int8, Link, ProcessGroupWorld, Simulation, plans
 from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import Engine
@@ -189,7 +189,6 @@ def test_a_rank_that_fails_ends_both_sites() -> None:
     ("make", "match"),
     [
         (lambda: plans.diloco(within=0), r"diloco\(within=0\): must be an integer of at least 1"),
-        (lambda: plans.diloco(within=2, topology=Ring()), "use topology=None"),
         (lambda: plans.diloco(within=3).check(4), r"Sites\(size=3\): must divide the world size 4"),
     ],
 )

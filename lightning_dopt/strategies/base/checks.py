@@ -227,6 +227,14 @@ def overridden(trainer: Any, *hooks: str) -> list[str]:
     return found
 
 
+def may_mask_gradients(trainer: Any) -> bool:
+    """Return whether the user has code that runs between the backward pass and the optimizer's update."""
+    hooks = overridden(
+        trainer, "on_after_backward", "on_before_optimizer_step", "configure_gradient_clipping", "backward"
+    )
+    return bool(hooks) or not trainer.lightning_module.automatic_optimization
+
+
 def _overridden_by(owner: object, base: type, hooks: tuple[str, ...]) -> list[str]:
     found = []
     for hook in hooks:

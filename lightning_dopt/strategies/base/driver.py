@@ -430,11 +430,7 @@ class PlanDriver(LoopDriver):
 
     def _watch_masks(self) -> None:
         """Look for masked gradients after the backward pass only if the user has code that runs there."""
-        hooks = checks.overridden(
-            self.trainer, "on_after_backward", "on_before_optimizer_step", "configure_gradient_clipping", "backward"
-        )
-        may_mask = bool(hooks) or not self.automatic
-        self.engine.masks.after_backward_every = EVERY if may_mask else None
+        self.engine.masks.after_backward_every = EVERY if checks.may_mask_gradients(self.trainer) else None
 
 
 class MachineEngine(Engine):

@@ -11,7 +11,8 @@ from lightning_dopt.engine.traits import ReplicaTraits
 from lightning_dopt.outer import roles_of
 from lightning_dopt.sites.layout import Layout
 from lightning_dopt.sites.rules import Rules
-from lightning_dopt.strategies.base.loop import Loop
+from lightning_dopt.strategies.base.checks import may_mask_gradients
+from lightning_dopt.strategies.base.loop import Loop, TrainerLoop
 from lightning_dopt.strategies.machine.names import TensorNames
 from lightning_dopt.strategies.machine.tensors import is_sharded
 
@@ -22,7 +23,9 @@ def attach_traits(layout: Layout, loop: Loop, parameters: Mapping[str, Tensor], 
     roles = TensorNames(rules.has_plain_names).of(roles_of(loop.module).items())
     traits = ReplicaTraits(layout.plan, inner, roles, first_edition=rules.first_edition)
     if any(sync.isotropic for sync in layout.plan) and not any(map(is_sharded, parameters.values())):
-        traits.watch_masks(parameters, 1)
+        masks = traits.watch_masks(parameters, 1)
+        if isinstance(loop, TrainerLoop) and not may_mask_gradients(loop.trainer):
+            masks.after_backward_every = None
     layout.sparse_changes = traits.has_sparse_changes
     layout.wants_rotation = traits.rotates_signs
     for fragment in layout.fragments:

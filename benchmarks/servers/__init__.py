@@ -1,0 +1,1 @@
+"""Servers with several devices each: bytes, step times and losses beside DDP and its peers."""

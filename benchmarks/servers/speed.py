@@ -1,0 +1,102 @@
+"""``python -m benchmarks.servers.speed [METHOD ...]``: the bytes that leave a server, and the time of a step.
+
+Real ranks run over gloo behind the links of ``dopt slow``. Computing is a sleep. It needs a quiet machine, and ``pip install decent-dp``.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import lightning_dopt as dopt
+from benchmarks import tables
+from benchmarks.servers import node
+from benchmarks.support import ranks
+from lightning_dopt.engine.forecast import forecast, square_layers
+
+LAYOUTS = ((2, 1), (2, 4), (4, 2))
+"""Servers, and the devices of each."""
+LINKS = (0.25, 1, 4)
+"""The steps that one model takes on the link."""
+METHODS = {
+    "ddp": "DDP",
+    "fp16_hook": "DDP with torch's fp16 hook",
+    "powersgd_hook": "DDP with torch's PowerSGD hook",
+    "decent_dp": "Decent-DP",
+    "two_levels": "exact all-reduce in two levels",
+    "gossip": '`"gossip"`',
+    "compressed_ddp": '`"compressed_ddp"`',
+    "powersgd": "`plans.powersgd()`",
+}
+FILE = tables.RESULTS / "servers.json"
+_COMMAND = "python -m benchmarks.servers.speed"
+_COLUMNS = ["strategy", *(f"{servers} servers of {devices}" for servers, devices in LAYOUTS)]
+
+
+def _key(method: str, layout: tuple[int, int], link: float) -> str:
+    return f"{method}, {layout[0]} of {layout[1]}, {link:g}"
+
+
+def sent() -> tables.Table:
+    """The models that leave a server in a step."""
+    runs = tables.stored("servers")
+    rows = []
+    for method, name in METHODS.items():
+        rows.append([name, *(f"{runs[_key(method, layout, 1)]['models']:.2f}" for layout in LAYOUTS)])
+    return tables.Table(_COLUMNS, rows, _COMMAND, "CPU", f"one run of {node.TIMED} counted steps")
+
+
+def steps() -> tables.Table:
+    """The time of a step against its computing, for each link."""
+    runs = tables.stored("servers")
+    rows = []
+    for method, name in METHODS.items():
+        cells = [" / ".join(f"{runs[_key(method, layout, link)]['step']:.2f}" for link in LINKS) for layout in LAYOUTS]
+        rows.append([name, *cells])
+    return tables.Table(_COLUMNS, rows, _COMMAND, "two CPU cores for all ranks", f"one run of {node.TIMED} timed steps")
+
+
+def at_scale() -> tables.Table:
+    """The forecast for 64 servers of 8 devices, a billion weights, and 25 Gbit/s for each server."""
+    weights, devices, count, link = 10**9, 8, 18, dopt.Link(25_000)
+    whole = dopt.Gradients(bucket_mb=0)
+    compressed = dopt.Plan([dopt.Sync(what=whole, codec=dopt.ErrorFeedback(dopt.Int8()))])
+    plans = {
+        "DDP, as a ring": dopt.Plan([dopt.Sync(what=whole)]),
+        "gossip, `within=1`": dopt.plans.gossip(),
+        '`"gossip"`': dopt.plans.gossip(order="awc").across_machines(devices),
+        "compressed gradients, `within=1`": compressed,
+        '`"compressed_ddp"`': compressed.across_machines(devices),
+    }
+    rows = []
+    for name, plan in plans.items():
+        nbytes = (
+            forecast(plan, 64 * devices, square_layers(weights, 8192), count, devices=devices).machine_bytes / count
+        )
+        rows.append([name, f"{nbytes / (4 * weights):.2f}", f"{link.transfer(nbytes):.2f}"])
+    columns = ["strategy", "models that leave a server in a step", "seconds on its link"]
+    return tables.Table(columns, rows, "python -m benchmarks.tables", "none, since it is a forecast", "none")
+
+
+def main() -> None:
+    methods = sys.argv[1:] or list(METHODS)
+    runs = json.loads(FILE.read_text()) if FILE.exists() else {}
+    for servers, devices in LAYOUTS:
+        for link in LINKS:
+            mbit = 8e-6 * node.MODEL_BYTES / (link * node.STEP_SECONDS)
+            with tempfile.TemporaryDirectory() as folder:
+                start = [*ranks.behind_links(servers, mbit), sys.executable, "-m", node.__name__]
+                subprocess.run(
+                    [*start, folder, str(devices), *methods], check=True, env=os.environ | {"OMP_NUM_THREADS": "1"}
+                )
+                for method in methods:
+                    runs[_key(method, (servers, devices), link)] = json.loads(Path(folder, method).read_text())
+            FILE.write_text(json.dumps(runs, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    main()
