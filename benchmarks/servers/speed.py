@@ -1,6 +1,7 @@
 """``python -m benchmarks.servers.speed [METHOD ...]``: the bytes that leave a server, and the time of a step.
 
-Real ranks run over gloo behind the links of ``dopt slow``. Computing is a sleep. It needs a quiet machine, and ``pip install decent-dp``.
+Real ranks run over gloo behind the links of ``dopt slow``. Computing is a sleep.
+It needs a quiet machine, and ``pip install decent-dp``.
 """
 
 from __future__ import annotations

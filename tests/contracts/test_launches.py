@@ -85,7 +85,7 @@ class Transformer(LightningModule):
 
 
 def launches_in_a_step(place, period, hosted, offload):
-    plan = dopt.plans.powersgd() if period == 1 else dopt.plans.slow_link(period, fragments=4, overlap=0)
+    plan = dopt.plans.powersgd() if period == 1 else dopt.plans.slow_link(period, fragments=4, overlap=period // 4)
     strategy = dopt.ReplicaStrategy(plan, offload=offload)
     if hosted:
         strategy = dopt.SiteStrategy(place.folder / "run", plan, offload=offload)

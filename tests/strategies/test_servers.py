@@ -63,10 +63,10 @@ def with_trainer(make, made=module):
     return job
 
 
-def loop(trained, optimizer, rank):
+def loop(trained, optimizer, rank, backward=torch.Tensor.backward):
     for batch in batches(rank, 4):
         optimizer.zero_grad()
-        trained.loss(batch).backward()
+        backward(trained.loss(batch))
         optimizer.step()
 
 
@@ -74,7 +74,8 @@ def with_attach(name, **options):
     def job(rank, devices):
         trained = module()
         optimizer = trained.configure_optimizers()
-        with dopt.attach(trained, optimizer, name, **options):
+        # The name "gossip" also serves a loop that never calls the attached module itself.
+        with dopt.attach(trained if name == "gossip" else trained.net, optimizer, name, **options):
             loop(trained, optimizer, rank)
         return flat(trained)
 
@@ -87,7 +88,7 @@ def with_fabric(name, **options):
         fabric.launch()
         trained = module()
         trained.net, optimizer = fabric.setup(trained.net, trained.configure_optimizers())
-        loop(trained, optimizer, rank)
+        loop(trained, optimizer, rank, fabric.backward)
         fabric.strategy.run.finish()
         return flat(trained)
 
