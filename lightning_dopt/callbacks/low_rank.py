@@ -2,23 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
 import torch
-from torch import nn
+from torch.optim import Optimizer
 
 from lightning_dopt import lowrank
 from lightning_dopt._earlier.formats import migrated
+from lightning_dopt._utils.checks import check_float
+from lightning_dopt._utils.patch import patch
+from lightning_dopt.callbacks import low_rank_checks
 from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.comm import plain
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import KEY, low_rank
-from lightning_dopt.lightning import Callback, LightningModule, Trainer
-from lightning_dopt.lowrank.convert import Conversion, conversions, convert_as, find_blocks
+from lightning_dopt.lightning import (
+    Callback,
+    LightningModule,
+    ModelParallelStrategy,
+    Trainer,
+    _private,
+    rank_zero_info,
+    rank_zero_warn,
+)
+from lightning_dopt.lowrank import factor_rates, notes, report
+from lightning_dopt.lowrank.choice import DEFAULT_BLOCKS
+from lightning_dopt.lowrank.convert import Conversion, check_init, conversions, convert_as
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
+from lightning_dopt.lowrank.matrices import joined
 from lightning_dopt.lowrank.method import Method
 from lightning_dopt.lowrank.ranks import Rank
 from lightning_dopt.lowrank.registry import as_data
@@ -33,6 +47,11 @@ _MARK = "_low_rank"
 class LowRank(Callback):
     """Converts the module right after its ``configure_model``, before weights are restored and optimizers are created.
 
+    .. code-block:: python
+
+        Trainer(callbacks=[LowRank(rank=64, factor_lr=0.25)])  # from scratch
+        Trainer(callbacks=[LowRank(rank=64, method="factored", init="svd")])  # from pretrained weights
+
     Works for fit, validate, test and predict, with resumed runs, and with every strategy that trains whole models. A
     module is converted only once. Checkpoints are ordinary ones, with the weights of the converted module; ``load`` loads
     them without a Trainer. With CR-Net the smallest and the largest ``|c(beta)|`` are logged as ``lowrank/min_beta`` and
@@ -41,10 +60,13 @@ class LowRank(Callback):
     Args:
         rank: See :func:`lightning_dopt.lowrank.convert`, as for all arguments.
         method: See there.
-        blocks: See there; the name of the stack in the LightningModule. Leave it out if there is only one.
+        blocks: See there; the name of a stack in the LightningModule, to convert only that.
         targets: See there.
         budget: See there.
         profile: See there.
+        init: See there.
+        factor_lr: The learning rate of the factors, as a share of that of their group in the optimizer. Unless it is 1, they get
+            groups of their own, after all others.
 
     Raises:
         ValueError: an argument that ``convert`` refuses; a module that was converted with other options before; ReLoRA with a plan
@@ -54,6 +76,9 @@ class LowRank(Callback):
             created before the conversion.
     """
 
+    init: Literal["random", "svd"] = "random"  # also for pickles without them
+    factor_lr = 1.0
+
     def __init__(
         self,
         rank: Rank = None,
@@ -62,10 +87,17 @@ class LowRank(Callback):
         targets: list[str] | None = None,
         budget: int | float | None = None,
         profile: Literal["uniform", "middle"] = "uniform",
+        *,
+        init: Literal["random", "svd"] = "random",
+        factor_lr: float = 1.0,
     ) -> None:
         self.rank, self.method, self.blocks, self.targets = rank, lowrank.method(method), blocks, targets
         self.budget, self.profile = budget, profile
-        self._found_blocks = blocks
+        check_init(self.method, init)
+        self.init = init
+        self.factor_lr = check_float("LowRank", "factor_lr", factor_lr, 0.0, open_low=True)
+        self._first_step: low_rank_checks.FirstStep | None = None
+        _private.before_results_of_workers(_conversions_of_worker, _convert_parent)
         self._conversions: list[Conversion] = []
         self._restarted = 0
         self._measured_from: int | None = None
@@ -77,7 +109,7 @@ class LowRank(Callback):
     def _options(self) -> dict[str, Any]:
         names = ("rank", "targets", "budget", "profile")
         given = {name: getattr(self, name) for name in names}
-        return {"method": as_data(self.method), "blocks": self._found_blocks, **given}
+        return {"method": as_data(self.method), "blocks": self.blocks, **given}
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Install the conversion in ``configure_model``."""
@@ -85,7 +117,7 @@ class LowRank(Callback):
             reason = "changes frozen weights on all replicas at one step"
             require_fixed_ranks("LowRank(method=ReLoRA(...))", trainer, reason, "use method='lora'")
         link = link_of(trainer)
-        plan = link.plan if link is not None and link.has_fixed_ranks else ()
+        plan = link.plan.between_replicas() if link is not None and link.has_fixed_ranks else ()
         if isinstance(self.method, lowrank.ReLoRA) and any(sync.what.slot != "gradients" for sync in plan):
             raise RefusalError(
                 "LowRank(method=ReLoRA(...)): needs a plan that sends only gradients, such as compressed_ddp()"
@@ -97,24 +129,76 @@ class LowRank(Callback):
             )
         if isinstance(self.method, lowrank.Grass) and stage == "fit":
             _check_grass(trainer)
+        # A spawned process has not run the constructor.
+        _private.before_results_of_workers(_conversions_of_worker, _convert_parent)
         configure = pl_module.configure_model
 
         def configure_model() -> None:  # no functools.wraps: Lightning would unwrap it and call nothing
-            del pl_module.configure_model  # runs once; a module with a closure cannot be pickled
+            undo()  # runs once; a module with a closure cannot be pickled
             configure()
-            self._convert(pl_module)
+            self._convert(trainer, pl_module, stage)
 
-        pl_module.configure_model = configure_model  # type: ignore[method-assign]
+        undo = patch(pl_module, configure_model=configure_model)
+        if stage == "fit":
+            strategy = trainer.strategy
+            patch(strategy, setup_optimizers=partial(self._setup_optimizers, strategy.setup_optimizers))
 
-    def _convert(self, module: nn.Module) -> None:
-        self._found_blocks = find_blocks(module, self.blocks)
+    def _convert(self, trainer: Trainer, module: LightningModule, stage: str) -> None:
         before = getattr(module, _MARK, None)
         if before is None:
-            lowrank.convert(module, self.method, self.blocks, self.targets, self.rank, self.budget, self.profile)
+            weights = report.count(module.parameters())
+            layouts = low_rank_checks.layouts(module)
+            options = (self.blocks, self.targets, self.rank, self.budget, self.profile)
+            lowrank.convert(module, self.method, *options, init=self.init)
             setattr(module, _MARK, self._options())
-        elif before != self._options():
+            rank_zero_info(report.summary(module, weights, conversions(module), self.method, self.init))
+            if stage == "fit":
+                low_rank_checks.renew_averages(trainer, module, layouts)
+        elif not self._has_options(before):
             raise RefusalError(f"LowRank: the module was already converted, with {before}")
+        if _has_flat_shards(trainer):
+            for layer in module.modules():
+                if isinstance(layer, CrossLinear):
+                    layer.prepare_for_shards()
         self._conversions = conversions(module)
+
+    def _has_options(self, options: dict[str, Any]) -> bool:
+        # Earlier releases have stored the name of the stack that they found.
+        return options == self._options() or (
+            self.blocks == DEFAULT_BLOCKS and options | {"blocks": self.blocks} == self._options()
+        )
+
+    def _setup_optimizers(self, setup: Callable[[Trainer], None], trainer: Trainer) -> None:
+        with factor_rates.own_groups(report.factors_of(trainer.lightning_module), self.factor_lr):
+            setup(trainer)
+
+    def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Leave the strategy as it was."""
+        vars(trainer.strategy).pop("setup_optimizers", None)
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Begin to check the first step."""
+        self._first_step = low_rank_checks.FirstStep(trainer.global_step)
+        if self.factor_lr != 1.0:
+            factor_rates.check_groups(report.factors_of(pl_module), trainer.optimizers)
+
+    def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer) -> None:
+        """Give the factors their share of the learning rate, whatever a schedule has set."""
+        factor_rates.follow(optimizer, self.factor_lr)
+        if self._first_step is not None:
+            self._first_step.note_gradients(pl_module)
+
+    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Say how to load the weights, also if only they are saved."""
+        if not self._conversions:
+            return
+        if "callbacks" not in checkpoint:
+            checkpoint[KEY] = {**checkpoint.get(KEY, {}), "low_rank": self._conversions}
+        # Loaders of shards compare the names in their own ways.
+        if not (isinstance(trainer.strategy, WholeModel | ModelParallelStrategy) or _has_flat_shards(trainer)):
+            checkpoint["state_dict"][joined(self._conversions[0]["blocks"], notes.ADVICE)] = torch.zeros(
+                0, dtype=torch.uint8
+            )
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Refuse optimizers with parameters that the conversion replaced."""
@@ -137,6 +221,9 @@ class LowRank(Callback):
     ) -> None:
         """Log ``beta``; restart ReLoRA; select the rows of Grass."""
         step = trainer.global_step
+        if self._first_step is not None and step > self._first_step.step:
+            self._first_step.check(pl_module, trainer.optimizers)
+            self._first_step = None
         if self._measured_from not in (None, step):
             self._measured_from = None
             if lowrank.Grass.select(pl_module, trainer.optimizers, partial(_total, trainer)):
@@ -147,13 +234,13 @@ class LowRank(Callback):
             and step % self.method.every == 0
             and step != self._restarted
         ):
-            lowrank.restart(pl_module, trainer.optimizers, self.method.keep)
+            lowrank.restart(pl_module, trainer.optimizers, self.method.keep, step=step)
             self._restarted = step
         often = max(1, trainer.log_every_n_steps)  # type: ignore[attr-defined]
         if step % often == 0 and isinstance(self.method, lowrank.CRNet):
             layers = [m for m in pl_module.modules() if isinstance(m, CrossLinear)]
             betas = [coefficient(_whole(layer.beta.detach()), layer.epsilon).abs() for layer in layers]
-            if betas:
+            if betas and not _has_flat_shards(trainer):
                 least, most = torch.cat(betas).aminmax()
                 pl_module.log_dict({"lowrank/min_beta": least, "lowrank/max_beta": most})
 
@@ -164,11 +251,19 @@ class LowRank(Callback):
             "options": self._options(),
             "restarted": self._restarted,
             "conversions": self._conversions,
+            "factor_lr": self.factor_lr,
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """See ``Callback``."""
         self._restarted = migrated("low-rank", state_dict)["restarted"]
+        # The weights may have brought the layers of an earlier release.
+        self._conversions = low_rank.conversions_in({"callbacks": {"": state_dict}}, None)
+        saved = state_dict.get("factor_lr", 1.0)
+        # The groups of the optimizer must be those of the checkpoint.
+        if (saved == 1.0) != (self.factor_lr == 1.0):
+            rank_zero_warn(f"LowRank: the resumed run continues as it began, with factor_lr={saved:g}")
+            self.factor_lr = saved
 
     @staticmethod
     def restore(module: LightningModule, checkpoint: Mapping[str, Any]) -> None:
@@ -220,6 +315,31 @@ class LowRank(Callback):
         return module
 
 
+def _has_flat_shards(trainer: Trainer) -> bool:
+    return any(kind.__name__ == "FSDPStrategy" for kind in type(trainer.strategy).__mro__)
+
+
+def _conversions_of_worker(trainer: Any) -> tuple[list[Conversion], Any]:
+    callbacks = [each for each in trainer.callbacks if isinstance(each, LowRank)]
+    return [each for callback in callbacks for each in callback._conversions], getattr(
+        trainer.lightning_module, _MARK, None
+    )
+
+
+def _convert_parent(trainer: Any, of_worker: tuple[list[Conversion], Any]) -> None:
+    """Convert the module of the process that has started a fit, so that it can take the trained weights."""
+    saved, options = of_worker
+    module = trainer.lightning_module
+    # Layers that only the workers have created do not come back, with or without a conversion.
+    if not saved or not {each["blocks"] for each in saved} <= dict(module.named_modules()).keys():
+        return
+    convert_as(module, saved)
+    setattr(module, _MARK, options)
+    for callback in trainer.callbacks:
+        if isinstance(callback, LowRank):
+            callback._conversions = saved
+
+
 def _fits_without_callback(module: LightningModule) -> bool:
     try:
         trainer: Any = module.trainer
@@ -234,8 +354,9 @@ def _check_grass(trainer: Trainer) -> None:
     strategy = trainer.strategy
     if not isinstance(strategy, ReplicaStrategy):
         return
-    plan = strategy.plan
-    means = all(sync.what.slot == "gradients" and sync.topology.is_mean(trainer.world_size) for sync in plan)
+    plan = strategy.plan.between_replicas()
+    replicas = trainer.world_size // strategy.plan.within
+    means = all(sync.what.slot == "gradients" and sync.topology.is_mean(replicas) for sync in plan)
     if not (plan.syncs and means) or plan.corrections or strategy.leave_out:
         raise RefusalError(
             "LowRank(method=Grass(...)): needs a plan that only averages the gradients of all ranks, such as compressed_ddp(); "

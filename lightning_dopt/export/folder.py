@@ -18,6 +18,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import adapters, card, formats, low_rank
 from lightning_dopt.export.mean_model import mean_checkpoint
 from lightning_dopt.export.run_losses import last_losses
+from lightning_dopt.lowrank.notes import without_advice
 from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.sites.model import may_be_run, read_model
 from lightning_dopt_command.relay import layout
@@ -97,6 +98,7 @@ def export_checkpoint(
         about = saved.get(formats.KEY) or {}
         if converted := low_rank.conversions_in(saved, about):
             saved[formats.KEY] = {**about, "low_rank": converted}
+            saved["state_dict"] = without_advice(saved["state_dict"])
         if merge:
             saved |= _without_adapter(saved, base)
     if not saved["state_dict"]:

@@ -15,7 +15,7 @@ from lightning_dopt._utils.products import matmul
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import adapters, low_rank
 from lightning_dopt.export.causal_lm import ADAPTER, unzip
-from lightning_dopt.lowrank import saved
+from lightning_dopt.lowrank import notes
 from lightning_dopt.lowrank.convert import Conversion, convert_as
 from lightning_dopt.pretrained.causal_lm import bars_on_terminals_only
 
@@ -43,7 +43,7 @@ def write(state: State, about: Mapping[str, Any] | None, folder: Path) -> str:
         return _plain(state, folder)
     if "kind" not in about and "low_rank" in about:
         _plain(state, folder)
-        _write_conversions(about["low_rank"], folder)
+        notes.write_conversions(about["low_rank"], folder)
         return "lightning_dopt.lowrank.load(FOLDER, module)"
     kind, prefix = about.get("kind"), about.get("prefix", "")
     if kind not in _WRITERS:
@@ -107,23 +107,16 @@ def _merged(state: State, scale: float, transposed: list[str]) -> State:
 
 def _with_factors(state: State, converted: list[Conversion], folder: Path) -> str:
     """Write the weights of a model with layers that equal no matrix."""
-    _save(state, folder / saved.WEIGHTS)
-    _write_conversions(converted, folder)
+    _save(state, folder / notes.WEIGHTS)
+    notes.write_conversions(converted, folder)
     return "lightning_dopt.lowrank.load(FOLDER)"
 
 
 def _add_state_of_module(state: State, prefix: str, folder: Path) -> None:
     """Write the file that programs for earlier releases pass to ``module.load_state_dict``."""
     _plain({prefix + name: value for name, value in state.items()}, folder)
-    # transformers would load that file and fill the blocks with random weights. It refuses this entry, and prints it.
-    file = folder / "config.json"
-    config = json.loads(file.read_bytes())
-    config["transformers_weights"] = "load it with lightning_dopt.lowrank.load(folder)"
-    file.write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
-
-
-def _write_conversions(converted: list[Conversion], folder: Path) -> None:
-    (folder / saved.CONVERSIONS).write_text(json.dumps(converted, indent=2) + "\n", encoding="utf-8")
+    # transformers would load that file and fill the blocks with random weights.
+    notes.refuse_from_pretrained(folder)
 
 
 def _tied(kind: Any, config: Any, state: State, converted: list[Conversion]) -> Any:

@@ -27,10 +27,14 @@ def conversions_in(checkpoint: Mapping[str, Any], about: Mapping[str, Any] | Non
 def of_network(about: Mapping[str, Any]) -> list[Conversion]:
     """Return the conversions of the described network, with names that start there instead of at the module."""
     prefix = about.get("prefix", "")
-    inside = [each for each in about.get("low_rank", ()) if each["blocks"].startswith(prefix)]
-    return [each | {"blocks": each["blocks"].removeprefix(prefix)} for each in inside]
+    inside = [each for each in about.get("low_rank", ()) if f"{each['blocks']}.".startswith(prefix)]
+    return [each | {"blocks": each["blocks"][len(prefix) :]} for each in inside]
 
 
 def can_merge(conversions: list[Conversion]) -> bool:
     """Check that each converted layer equals one matrix."""
-    return all(each["method"]["name"] not in _NOT_MATRICES for each in conversions)
+    return all(each["method"]["name"] not in _NOT_MATRICES or _is_plain(each) for each in conversions)
+
+
+def _is_plain(conversion: Conversion) -> bool:
+    return "layers" in conversion and set(conversion["layers"]) == set(conversion["plain"])

@@ -242,6 +242,29 @@ def before_each_fit(call: Callable[[Any], None]) -> None:
 
 
 @functools.cache
+def before_results_of_workers(collect: Callable[[Any], Any], prepare: Callable[[Any, Any], None]) -> None:
+    """After a forked or spawned fit, call ``prepare(trainer, collect(trainer of rank 0))`` before the weights are loaded.
+
+    No hook of Lightning runs in the process that has started the workers. Call this in both processes.
+    """
+    package = "lightning.pytorch" if PACKAGE == "lightning" else PACKAGE
+    launcher = import_module(f"{package}.strategies.launchers.multiprocessing")._MultiProcessingLauncher
+    extras = launcher.get_extra_results
+    recover = launcher._recover_results_in_main_process
+
+    def with_collected(self: Any, trainer: Any) -> dict[str, Any]:
+        return extras(self, trainer) | {collect.__qualname__: collect(trainer)}
+
+    def recover_prepared(self: Any, output: Any, trainer: Any) -> None:
+        if output.weights_path is not None and collect.__qualname__ in output.extra:
+            prepare(trainer, output.extra[collect.__qualname__])
+        recover(self, output, trainer)
+
+    launcher.get_extra_results = with_collected
+    launcher._recover_results_in_main_process = recover_prepared
+
+
+@functools.cache
 def let_scale_batch_size(kind: type) -> None:
     """Let strategies of a class search for a batch size if they have one rank; Lightning refuses all that derive from DDP."""
     package = "lightning.pytorch" if PACKAGE == "lightning" else PACKAGE

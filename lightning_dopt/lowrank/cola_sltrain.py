@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float
-from lightning_dopt.lowrank.method import Factors, Method
+from lightning_dopt.lowrank.method import Factors, Method, best_factors
 
 _ACTIVATIONS: dict[str, Callable[[Tensor], Tensor]] = {
     "silu": functional.silu,
@@ -34,6 +34,9 @@ class CoLA(Method):
 
     Source: Liu et al., "CoLA: Compute-Efficient Pre-Training of LLMs via Low-Rank Activation", arXiv 2502.10940.
     """
+
+    equals_matrix = False
+    plain_elsewhere = True
 
     def __init__(self, activation: Literal["silu", "gelu", "relu"] = "silu", first_dense: bool = False) -> None:
         check_choice("CoLA", "activation", activation, _ACTIVATIONS)
@@ -75,6 +78,8 @@ class SLTrain(Method):
     arXiv 2406.02214; initial values as in its published code.
     """
 
+    plain_elsewhere = True
+
     def __init__(self, density: float = 0.03, alpha: float = 32.0, first_dense: bool = False) -> None:
         self.density = check_float("SLTrain", "density", density, 0.0, 1.0, open_low=True, open_high=True)
         self.alpha = check_float("SLTrain", "alpha", alpha, 0.0, open_low=True)
@@ -101,18 +106,38 @@ class SparseLinear(Factors):
 
     def __init__(self, linear: nn.Linear, rank: int, density: float, scale: float) -> None:
         super().__init__(linear, rank)
-        self.scale, like = scale, linear.weight
+        self.scale = scale
+        count = _support(linear, density)
+        self.values = nn.Parameter(linear.weight.new_empty(count))
+        self.register_buffer("support", linear.weight.new_empty(count, dtype=torch.int64))
+        self._draw_sparse()
+
+    def _draw_sparse(self) -> None:
         nn.init.kaiming_uniform_(self.a, a=math.sqrt(5))
         nn.init.zeros_(self.b)
-        count = _support(linear, density)
-        bound = 1 / math.sqrt(self.in_features)
-        self.values = nn.Parameter(torch.empty(count, device=like.device, dtype=like.dtype).uniform_(-bound, bound))
-        chosen = torch.randperm(like.numel(), device=like.device)[:count]
-        self.register_buffer("support", chosen.sort().values)
+        bound = 0.0 if self.starts_at_zero else 1 / math.sqrt(self.in_features)
+        nn.init.uniform_(self.values, -bound, bound)
+        order = torch.randperm(self.in_features * self.out_features, device=self.support.device)
+        self.support.copy_(order[: len(self.support)].sort().values)
 
+    def reset_parameters(self) -> None:
+        """See :meth:`Factors.reset_parameters`."""
+        super().reset_parameters()
+        self._draw_sparse()
+
+    @torch.no_grad()
+    def approximate(self, weight: Tensor) -> None:
+        """Take the best factors of a matrix, and on the support what they leave of it."""
+        b, a = best_factors(weight / self.scale, self.rank)
+        self.a.copy_(a)
+        self.b.copy_(b)
+        self.values.copy_((weight - self.scale * (b @ a)).flatten()[self.support])
+
+    @property
     def weight(self) -> Tensor:
-        """``W``, of shape (out, in)."""
-        return _weight(self.a, self.b, self.values, self.support, self.scale)
+        """``W``."""
+        weight = _weight(self.a, self.b, self.values, self.support, self.scale).to(self.a.dtype)
+        return weight.T if self.transposed else weight
 
     def forward(self, x: Tensor) -> Tensor:
         """Map (..., in) to (..., out)."""

@@ -1,25 +1,30 @@
-"""Convert a model with a stack of equal blocks to a low-rank one, in place."""
+"""Convert a model to a low-rank one, layer by layer and in place."""
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
-from fnmatch import fnmatchcase
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from typing import Any, Literal
 
 import torch
 from torch import nn
-from torch.nn.utils import parametrize
 
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lowrank.method import RECORD, Factors, Method
-from lightning_dopt.lowrank.ranks import Rank, TargetLayer, affordable, given
-from lightning_dopt.lowrank.registry import as_data, from_data
+from lightning_dopt.lowrank import _private, notes, products, report
+from lightning_dopt.lowrank.choice import Conversion, Request, choose, choose_as_before
+from lightning_dopt.lowrank.cross_layer import FirstLinear, open_passes_in
+from lightning_dopt.lowrank.matrices import Matrix, is_conv1d, joined
+from lightning_dopt.lowrank.merging import make_dense
+from lightning_dopt.lowrank.method import RECORD, FactoredLinear, Method, replace_layer
+from lightning_dopt.lowrank.ranks import Rank, TargetLayer
+from lightning_dopt.lowrank.registry import from_data
 from lightning_dopt.lowrank.registry import method as named
 
-Conversion = dict[str, Any]
-"""The arguments of a call of :func:`convert`, as plain data."""
-_DEFAULT_BLOCKS = "model.layers"
+__all__ = ["Conversion", "check_init", "conversions", "convert", "convert_as"]
 
 
 def convert(
@@ -30,62 +35,65 @@ def convert(
     rank: Rank = None,
     budget: int | float | None = None,
     profile: Literal["uniform", "middle"] = "uniform",
+    *,
+    init: Literal["random", "svd"] = "random",
 ) -> nn.Module:
-    """Replace the linear layers of a stack of blocks, in place; call it before creating an optimizer.
+    """Replace the matrices in the blocks of a model by low-rank layers, in place; call it before creating an optimizer.
 
-    This is for training from scratch: weights that a method does not need are dropped (LoRA and Grass keep them). Random
-    numbers come from torch's generator of the device, as for any initialization. A model on the meta device stays there.
+    Linear layers get the method's layer. Convolutions, stacked experts and whatever else it cannot serve get plain factors.
+    Frozen and tied weights stay as they are, and so do matrices that are narrower than the rank.
+
+    The new layers start from scratch, unless ``init="svd"`` is given (LoRA and Grass keep the weights). Random numbers come from
+    torch's generator of the device, as for any initialization. A model on the meta device stays there.
 
     Args:
-        model: The model that contains the stack.
+        model: The model.
         method: A :class:`Method`, or the name of one with its defaults: ``"crnet"``, ``"factored"``, ``"cola"``,
             ``"sltrain"``, ``"lora"``, ``"relora"``, ``"grass"``.
-        blocks: Name of the stack, a ``ModuleList`` or ``Sequential``. The model must call its members one after another, each
-            with the output of the previous one as its first argument. If the model has no module of the default name, its only
-            stack is taken.
-        targets: Names of layers within a block, or patterns such as ``"self_attn.*_proj"``; ``None`` means all of type
-            ``nn.Linear``.
+        blocks: Name of a ``ModuleList`` or ``Sequential``, to convert only that. ``"*"`` means all, and so does the default if the
+            model has no list of that name.
+        targets: Names of layers within a block, or patterns such as ``"self_attn.*_proj"``; ``None`` means all.
         rank: One rank for all; a float in (0, 1] is a fraction of the smaller dimension of each layer; a list has one rank
             for each low-rank block; a dict maps patterns of layer names to any of these, and the first match counts.
         budget: Instead of ``rank``: number of parameters of the model, or, below 1, their fraction of those of the dense
             model. The largest ranks within the budget are used.
         profile: Distribution of ``budget``: ``"uniform"``, or ``"middle"``: larger ranks in the middle blocks, smaller ones at
             both ends, which the CR-Net paper recommends (the exact shape is ours).
+        init: ``"svd"`` starts each layer as the best approximation of its weight. It needs layers that equal a matrix.
 
     Returns:
         The model.
 
     Raises:
-        ValueError: an argument out of range, or a module that cannot be converted; the message names it and the reason.
+        ValueError: an argument out of range, or a model in which nothing can be converted; the message has the reason.
     """
-    chosen = named(method)
-    blocks = find_blocks(model, blocks)
-    stack = _stack(model, blocks)
-    members = {f"{blocks}.{child}" if blocks else child: block for child, block in stack._modules.items() if block}
-    first, *_ = members.values()
-    names = _targets(first, targets, next(iter(members)))
-    skipped = int(chosen.first_dense)
-    layers = [
-        TargetLayer(f"{path}.{name}", name, k, k - skipped, _linear(block, path, name))
-        for k, (path, block) in enumerate(members.items())
-        for name in names
-    ]
-    _check_layers(layers, len(names))
-    low = [layer for layer in layers if layer.place >= 0]
-    ranks = _ranks(model, chosen, layers[: len(layers) - len(low)], low, len(members) - skipped, rank, budget, profile)
-    chosen.install(model, layers, [0] * (len(layers) - len(low)) + ranks)
-    for k, block in enumerate(chosen.stack(list(members.values()), names)):
-        stack[k] = block
-    # A budget would give other ranks in a model with another head, so the ranks themselves are recorded.
-    by_name = {name: ranks[k :: len(names)] for k, name in enumerate(names) if ranks}
-    setattr(stack, RECORD, {"method": as_data(chosen), "targets": names, "rank": by_name})
+    request = Request(named(method), blocks, targets, rank, budget, profile)
+    check_init(request.method, init)
+    chosen = choose(model, request)
+    low = [Matrix.at(model, path) for path, each in _ranks(chosen).items() if each]
+    drops_weights = not request.method.keeps_weights
+    if init == "svd" and any(matrix.weight.is_meta for matrix in low):
+        raise RefusalError("convert(init='svd'): the weights are on the meta device; load them first")
+    if drops_weights and init == "random":
+        report.warn_if_trained(low)
+    _accept_earlier_weights(model, request, chosen)
+    _install(model, request.method, chosen, by_svd=drops_weights and init == "svd")
     return model
+
+
+def check_init(method: Method, init: str) -> None:
+    """Refuse a start that a method cannot have."""
+    check_choice("convert", "init", init, ("random", "svd"))
+    if init == "svd" and not (method.keeps_weights or (method.equals_matrix and method.plain_elsewhere)):
+        raise RefusalError(
+            f"convert(init='svd'): a layer of {type(method).__name__} is no matrix; use method='factored'"
+        )
 
 
 def conversions(model: nn.Module, prefix: str = "") -> list[Conversion]:
     """Return how the stacks of a model were converted, with a prefix before their names."""
     return [
-        vars(stack)[RECORD] | {"blocks": prefix + name.replace("_orig_mod.", "")}
+        vars(stack)[RECORD] | {"blocks": f"{prefix}{name}.".replace("_orig_mod.", "").rstrip(".")}
         for name, stack in model.named_modules()
         if RECORD in vars(stack)
     ]
@@ -94,138 +102,146 @@ def conversions(model: nn.Module, prefix: str = "") -> list[Conversion]:
 def convert_as(model: nn.Module, saved: Sequence[Conversion]) -> None:
     """Repeat the conversions that a model lacks, so that saved weights fit. The CPU's random state does not change."""
     done = {each["blocks"] for each in conversions(model)}
+    by_method: dict[Method, list[Conversion]] = {}
+    for each in saved:
+        if each["blocks"] in done:
+            continue
+        method = from_data(each["method"])
+        try:
+            listed = [each] if "layers" in each else choose_as_before(model, Request(**each | {"method": method}))
+            for path in _ranks(listed):
+                Matrix.at(model, path)
+        except AttributeError as error:
+            raise RefusalError(f"the model lacks layers that the saved one has converted: {error}") from None
+        by_method.setdefault(method, []).extend(listed)
     with torch.random.fork_rng(devices=[]):
-        for each in saved:
-            if each["blocks"] not in done:
-                convert(model, **each | {"method": from_data(each["method"])})
+        for method, listed in by_method.items():
+            _install(model, method, listed)
 
 
-def find_blocks(model: nn.Module, blocks: str = _DEFAULT_BLOCKS) -> str:
-    """Return the name of the stack: ``blocks``, or the only candidate if the model lacks the default.
-
-    Raises:
-        ValueError: there are several candidates, or none.
-    """
-    modules = dict(model.named_modules(remove_duplicate=False))
-    if blocks != _DEFAULT_BLOCKS or blocks in modules:
-        return blocks
-    stacks = [name for name, module in model.named_modules() if _is_stack(module)]
-    if "" in stacks:
-        return ""
-    # Lists within blocks, such as those of experts, are no candidates.
-    outermost = [name for name in stacks if not any(name.startswith(f"{other}.") for other in stacks)]
-    if not outermost:
-        raise RefusalError(
-            f"convert: found no stack of equal blocks with nn.Linear layers in {type(model).__name__}; name it with blocks="
-        )
-    if len(outermost) > 1:
-        raise RefusalError(f"convert: {type(model).__name__} has several stacks, {outermost}; choose one with blocks=")
-    return outermost[0]
+def _ranks(chosen: Sequence[Conversion]) -> dict[str, int]:
+    return {joined(each["blocks"], name): rank for each in chosen for name, rank in each["layers"].items()}
 
 
-def _is_stack(module: nn.Module) -> bool:
-    if RECORD in vars(module):
-        return True
-    if not isinstance(module, nn.ModuleList | nn.Sequential) or len(set(map(type, module))) != 1:
-        return False
-    return all(any(type(layer) is nn.Linear and layer is not block for layer in block.modules()) for block in module)
+def _install(model: nn.Module, method: Method, chosen: Sequence[Conversion], by_svd: bool = False) -> None:
+    ranks = _ranks(chosen)
+    matrices = {path: Matrix.at(model, path) for path in ranks}
+    own = [layer for each in chosen for layer in _own_layers(model, each)]
+    method.install(model, own, [ranks[layer.path] for layer in own])
+    for layer in own:
+        _finish(model, matrices.pop(layer.path), layer.linear, by_svd)
+    for path, matrix in matrices.items():
+        if matrix.is_linear:
+            linear = matrix.as_linear()
+            replace_layer(model, path, FactoredLinear(linear, ranks[path]))
+            _finish(model, matrix, linear, by_svd)
+            continue
+        weight = matrix.weight
+        factors = products.factor(matrix, ranks[path])
+        if by_svd:
+            factors.approximate(weight)
+    for each in chosen:
+        _join_blocks(model, method, each)
+    notes.add_to_save_pretrained(model, conversions)
 
 
-def _stack(model: nn.Module, blocks: str) -> nn.ModuleList | nn.Sequential:
-    try:
-        stack = model.get_submodule(blocks)
-    except AttributeError:
-        found = [n for n, m in model.named_modules() if isinstance(m, (nn.ModuleList, nn.Sequential)) and n]
-        raise RefusalError(
-            f"convert(blocks={blocks!r}): {type(model).__name__} has no such module; possible are {found}"
-        ) from None
-    if not isinstance(stack, (nn.ModuleList, nn.Sequential)):
-        raise RefusalError(f"convert(blocks={blocks!r}): {type(stack).__name__} is not a ModuleList or Sequential")
-    if not len(stack):
-        raise RefusalError(f"convert(blocks={blocks!r}): the stack is empty")
-    if RECORD in vars(stack) or any(isinstance(m, Factors) for m in stack.modules()):
-        raise RefusalError(f"convert(blocks={blocks!r}): is already converted")
-    return stack
+def _own_layers(model: nn.Module, conversion: Conversion) -> list[TargetLayer]:
+    """Return the layers of a stack that the method replaces. Blocks are counted from the start of their run."""
+    children = [name for name, _ in model.get_submodule(conversion["blocks"]).named_children()]
+    index_of = {children[k]: k - first for first, end in conversion["runs"] for k in range(first, end)}
+    dense = any(rank == 0 for rank in conversion["layers"].values())
+    plain = set(conversion["plain"])
+    layers = []
+    for relative in conversion["layers"]:
+        if relative not in plain:
+            child, _, name = relative.partition(".")
+            path = joined(conversion["blocks"], relative)
+            index = index_of.get(child, 1)
+            layers.append(TargetLayer(path, name or child, index, index - dense, Matrix.at(model, path).as_linear()))
+    return layers
 
 
-def _targets(block: nn.Module, targets: Sequence[str] | None, path: str) -> list[str]:
-    """The names of the layers to replace, in the order of the first block."""
-    if isinstance(targets, str):
-        raise RefusalError(f"convert(targets={targets!r}): must be a list of names")
-    modules = {name: m for name, m in block.named_modules() if name}
-    if targets is None:
-        names = [name for name, m in modules.items() if type(m) is nn.Linear]
-        if not names:
-            raise RefusalError(f"convert: {path} has no nn.Linear layer")
-        return names
-    for pattern in targets:
-        if not any(fnmatchcase(name, pattern) for name in modules):
-            linears = [name for name, m in modules.items() if isinstance(m, nn.Linear)]
-            raise RefusalError(
-                f"convert(targets={targets!r}): {path} has no {pattern!r}; its linear layers are {linears}"
+def _finish(model: nn.Module, matrix: Matrix, linear: nn.Linear, by_svd: bool) -> None:
+    """Give a new layer the start, the mode and the orientation of the one that it has replaced."""
+    new: Any = model.get_submodule(matrix.path)
+    if new is linear:
+        replace_layer(model, matrix.path, matrix.layer)
+        return
+    new.train(matrix.layer.training)
+    if by_svd:
+        new.approximate(linear.weight)
+    if is_conv1d(matrix.layer):
+        new.transposed = True
+        if isinstance(new, FirstLinear):
+            new.weight = matrix.weight
+
+
+def _join_blocks(model: nn.Module, method: Method, conversion: Conversion) -> None:
+    """Let the method wrap each run of blocks, and record the conversion in its stack."""
+    stack = model.get_submodule(conversion["blocks"])
+    members = list(stack.named_children())
+    own = [name for name in conversion["layers"] if name not in conversion["plain"]]
+    for first, end in conversion["runs"]:
+        run = dict(members[first:end])
+        names = [name.partition(".")[2] for name in own if name.partition(".")[0] == members[first][0]]
+        for child, block in zip(run, method.stack(list(run.values()), names), strict=True):
+            setattr(stack, child, block)
+    if method.links_blocks and conversion["runs"]:
+        open_passes_in(model, conversion["blocks"])
+    setattr(stack, RECORD, conversion)
+    notes.accept_advice(stack)
+
+
+def _accept_earlier_weights(model: nn.Module, request: Request, chosen: list[Conversion]) -> None:
+    """If the same call gave other layers before 0.5.0, let the model take those when it loads weights that have them."""
+    earlier = []
+    for blocks in {request.blocks, *(each["blocks"] for each in chosen)}:
+        with suppress(RefusalError, AttributeError, IndexError):
+            earlier += choose_as_before(model, replace(request, blocks=blocks))
+    if earlier and earlier != chosen and not conversions(model):
+        _private.before_loading(model, partial(_follow_earlier_weights, chosen, earlier))
+
+
+def _follow_earlier_weights(
+    chosen: list[Conversion], earlier: list[Conversion], model: nn.Module, state: dict[str, Any], prefix: str, *_: Any
+) -> None:
+    saved = {name.removeprefix(prefix): getattr(value, "shape", None) for name, value in state.items()}
+    saved = notes.without_advice(saved)
+    if _ranks(conversions(model)) != _ranks(chosen) or _has_layers(saved, chosen):
+        return
+    for conversion in earlier:
+        if _has_layers(saved, [conversion]):
+            make_dense(model)
+            convert_as(model, [conversion])
+            warnings.warn(
+                "these weights are from a release that converted other layers, and the model now has those; create its "
+                "optimizer after loading them",
+                stacklevel=1,
             )
-    return [name for name in modules if any(fnmatchcase(name, pattern) for pattern in targets)]
+            return
 
 
-def _linear(block: nn.Module, path: str, name: str) -> nn.Linear:
-    try:
-        module = block.get_submodule(name)
-    except AttributeError:
-        raise RefusalError(
-            f"convert: {path} has no {name!r}, but the first block does; remove it from targets"
-        ) from None
-    if type(module) is not nn.Linear:
-        kind = type(module).__name__
-        raise RefusalError(f"convert: {path}.{name} is of type {kind}, only nn.Linear itself can be replaced")
-    if "lora_A" in name.split("."):
-        raise RefusalError(f"convert: {path} already has LoRA adapters; use either those or a low-rank conversion")
-    if hasattr(module.weight, "device_mesh"):
-        raise RefusalError(f"convert: {path}.{name} is sharded; convert first, then shard")
-    if parametrize.is_parametrized(module) or module._forward_hooks or module._forward_pre_hooks:
-        raise RefusalError(f"convert: {path}.{name} has hooks or parametrizations, which would be lost")
-    return module
+def _has_layers(saved: dict[str, Any], listed: Sequence[Conversion]) -> bool:
+    """Return whether the names and shapes of some weights show exactly these low-rank layers."""
+    found = {}
+    linked = set()
+    for name, shape in saved.items():
+        path = _without_wrappers(name)
+        if path.endswith(".a") and f"{name[:-1]}b" in saved:
+            found[path.removesuffix(".a").removesuffix(".weight_factors").removesuffix("_factors")] = shape[-2]
+            if f"{name[:-1]}beta" in saved:
+                linked.add(path.removesuffix(".a"))
+        for end in (".lora_A.default.weight", ".rows"):
+            if path.endswith(end):
+                found[path.removesuffix(end)] = shape[0]
+    plain = {_without_wrappers(joined(each["blocks"], name)) for each in listed for name in each["plain"]}
+    ranks = {_without_wrappers(path): rank for path, rank in _ranks(listed).items() if rank}
+    # Without any factors, only the wrapper of CR-Net's single dense block tells such weights from those of a dense model.
+    is_converted = bool(found) or any(
+        name.startswith(f"{each['blocks']}.0.block.") for each in listed for name in saved
+    )
+    return is_converted and found == ranks and linked.isdisjoint(plain)
 
 
-def _check_layers(layers: Sequence[TargetLayer], per_block: int) -> None:
-    """Refuse layers that share weights, or differ from those of the first block."""
-    seen: dict[int, str] = {}
-    for k, layer in enumerate(layers):
-        like, weight = layers[k % per_block], layer.linear.weight
-        if layer.linear.weight.shape != like.linear.weight.shape:
-            shapes = f"{tuple(weight.shape)} and {tuple(like.linear.weight.shape)}"
-            raise RefusalError(f"convert: {layer.path} and {like.path} have weights of different shapes, {shapes}")
-        if (layer.linear.bias is None) != (like.linear.bias is None):
-            raise RefusalError(f"convert: only one of {layer.path} and {like.path} has a bias")
-        if id(weight) in seen:
-            raise RefusalError(f"convert: {layer.path} shares its weight with {seen[id(weight)]}")
-        seen[id(weight)] = layer.path
-
-
-def _ranks(
-    model: nn.Module,
-    method: Method,
-    dense: Sequence[TargetLayer],
-    low: Sequence[TargetLayer],
-    depth: int,
-    rank: Rank,
-    budget: int | float | None,
-    profile: Literal["uniform", "middle"],
-) -> list[int]:
-    check_choice("convert", "profile", profile, ("uniform", "middle"))
-    if (rank is None) == (budget is None):
-        raise RefusalError(f"convert(rank={rank!r}, budget={budget!r}): set exactly one of them")
-    if budget is None:
-        if profile != "uniform":
-            raise RefusalError(f"convert(profile={profile!r}): needs budget=...; with rank=... set one rank per block")
-        return given(rank, low, depth)
-    if not low:
-        return []
-    parameters = sum(p.numel() for p in model.parameters())
-    replaced = sum(p.numel() for layer in (*dense, *low) for p in layer.linear.parameters())
-    fixed = parameters - replaced + sum(method.cost(layer.linear, 0, True) for layer in dense)
-
-    def total(ranks: Sequence[int]) -> int:
-        costs = (method.cost(layer.linear, r, layer.block == 0) for layer, r in zip(low, ranks, strict=True))
-        return fixed + sum(costs)
-
-    return affordable(budget, profile, low, depth, parameters, total)
+def _without_wrappers(path: str) -> str:
+    return ".".join(part for part in path.split(".") if part != "block")

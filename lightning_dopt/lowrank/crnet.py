@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float, check_int
+from lightning_dopt._utils.patch import patched
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank.cross_layer import (
     Carried,
@@ -18,9 +19,10 @@ from lightning_dopt.lowrank.cross_layer import (
     FirstLinear,
     Frame,
     Outputs,
-    attach,
-    detach,
+    offer_in_backward,
+    receive,
     run,
+    send,
 )
 from lightning_dopt.lowrank.method import Method
 from lightning_dopt.lowrank.recompute import Replay, Tape, checkpoints
@@ -34,6 +36,9 @@ class CRNet(Method):
     ``Y_l`` is the output of one linear layer of block ``l``, before rotary positions, non-linearities and residuals. Each of
     these layers has its own scalar ``beta``, and ``c(beta)`` is ``beta + epsilon`` for ``beta >= 0``, else
     ``beta - epsilon``. Biases stay with their layers. Norms, embeddings and heads do not change.
+
+    A chain begins with a dense block, and ends where the shapes change. A block follows the last one that has run. Matrices that
+    cannot be part of a chain get plain factors.
 
     ``W_1`` keeps its weights. ``A`` and ``B`` are normal with variance ``1 / (sqrt(rank) sqrt(in + out))``, and
     ``beta`` starts at 1; the paper's own initial values are not known to us.
@@ -64,11 +69,15 @@ class CRNet(Method):
         tolerance: Largest expected relative error of recovered outputs under ``"inverse"``.
 
     Raises:
-        ValueError: an argument out of range; in ``convert``, fewer than one block.
+        ValueError: an argument out of range.
 
     Source: Kong, Liang, Liu, Deng, Yuan, "CR-Net: Scaling Parameter-Efficient Training with Cross-Layer Low-Rank Structure",
     arXiv 2509.18993.
     """
+
+    equals_matrix = False
+    links_blocks = True
+    plain_elsewhere = True
 
     def __init__(
         self,
@@ -101,19 +110,30 @@ class CRNet(Method):
 
     def stack(self, blocks: Sequence[nn.Module], names: Sequence[str]) -> list[nn.Module]:
         """See :meth:`Method.stack`."""
-        return [CrossBlock(block, k, len(blocks), list(names), self) for k, block in enumerate(blocks)]
+        chain = _Chain()
+        return [CrossBlock(block, k, len(blocks), list(names), self, chain) for k, block in enumerate(blocks)]
+
+
+class _Chain:
+    """Tells the blocks of one chain from those of another."""
 
 
 class CrossBlock(nn.Module):
-    """A block of a CR-Net: passes the outputs of its layers to the next block, attached to the tensor it returns.
+    """A block of a CR-Net: passes the outputs of its layers to the next block.
 
     Unknown attributes are looked up in the wrapped block.
     """
 
-    def __init__(self, block: nn.Module, index: int, count: int, names: list[str], method: CRNet) -> None:
+    chain: _Chain | None = None  # also for pickles without it
+
+    def __init__(
+        self, block: nn.Module, index: int, count: int, names: list[str], method: CRNet, chain: _Chain
+    ) -> None:
         super().__init__()
+        self.chain = chain
         self.block, self.index, self.names, self.method = block, index, names, method
         self.is_last, self.stored = index == count - 1, checkpoints(count, method.segment)
+        self.training = block.training
 
     def __getattr__(self, name: str) -> Any:
         try:
@@ -125,22 +145,23 @@ class CrossBlock(nn.Module):
         """Run the wrapped block and return its output.
 
         Raises:
-            RuntimeError: the input is not the output of the previous block.
+            RuntimeError: the outputs of the previous block cannot be found.
             ValueError: recomputation does not support these arguments.
         """
-        recompute = self.method.recompute != "none" and self.training and torch.is_grad_enabled()
-        if self.index and not recompute:
-            carried = detach(_hidden(args, kwargs), self.index, keep=True)
-            frame = Frame(carried.outputs)
-            return self._send(run(frame, self.block, *args, **kwargs), frame.outgoing)
-        if recompute:
+        if self.method.recompute != "none" and self.training and torch.is_grad_enabled():
             return self._recomputed(args, kwargs)
-        frame = Frame(None)
-        return self._send(run(frame, self.block, *args, **kwargs), frame.outgoing)
+        carried = None
+        if self.index:
+            inputs = [value for value in (*args, *kwargs.values()) if isinstance(value, Tensor)]
+            carried = receive(self, inputs[0] if inputs else None, keep=True)
+        frame = Frame(None if carried is None else carried.outputs)
+        out = run(frame, self.block, *args, **kwargs)
+        if torch.is_grad_enabled() and not torch.compiler.is_compiling():
+            offer_in_backward(self, frame, out)
+        return self._send(out, frame.outgoing)
 
     def _send(self, out: Any, outputs: Outputs, tape: Tape | None = None) -> Any:
-        if not self.is_last:
-            attach(out if isinstance(out, Tensor) else out[0], Carried(self.index, outputs, tape))
+        send(self, out, None if self.is_last else Carried(self.chain, self.index, outputs, tape))
         return out
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -150,7 +171,9 @@ class CrossBlock(nn.Module):
         packed: list[type] = []
 
         def call(x: Tensor) -> Tensor:
-            out = self.block(x, *args[1:], **kwargs) if args else self.block(**{**kwargs, _key(kwargs): x})
+            # A block of transformers that checkpoints itself would be computed a third time.
+            with patched(self.block, gradient_checkpointing=False):
+                out = self.block(x, *args[1:], **kwargs) if args else self.block(**{**kwargs, _key(kwargs): x})
             if isinstance(out, Tensor):
                 return out
             if len(out) != 1:
@@ -158,7 +181,14 @@ class CrossBlock(nn.Module):
             packed.append(type(out))
             return out[0]
 
-        carried = detach(hidden, self.index, keep=False) if self.index else None
+        carried = receive(self, hidden, keep=False) if self.index else None
+        follows = 0 if carried is None else carried.index + 1
+        if mode != "checkpoint" and (
+            follows != self.index or not set(carried.outputs if carried else ()) <= set(self.names)
+        ):
+            raise RefusalError(
+                f"CRNet(recompute={mode!r}): needs each block and layer exactly once; use recompute='checkpoint'"
+            )
         if carried is None or mode == "checkpoint":
             out, outputs = _checkpointed(call, hidden, None if carried is None else carried.outputs)
             tape = Tape(outputs) if carried is None else carried.tape

@@ -1,26 +1,34 @@
 """CR-Net's linear layers, and how they get the outputs of the previous block.
 
-No module stores the state of a call. Between two blocks the outputs are attached to the tensor that the model passes on
-(:class:`Carried`). Within a block its layers find them in a :class:`Frame`, which exists for one call in one thread.
-So calls may nest, run in several threads and raise exceptions, activation checkpointing may replay whole blocks,
-``torch.compile`` gets plain tensors, and modules can be copied and pickled as usual.
+No module stores the state of a call. Within a block, its layers find the outputs in a :class:`Frame`, which exists for one call in
+one thread. So calls may nest, run in several threads and raise exceptions, and modules can be copied and pickled as usual.
+
+A block gets the outputs (:class:`Carried`) from the :class:`Pass` of the module that has the stack. So blocks may be skipped, and
+anything may happen to the tensor between them. If they are called from elsewhere, the outputs come attached to that tensor.
+When the backward pass reaches a block, its inputs are offered again, for activation checkpointing in or around it.
 """
 
 from __future__ import annotations
 
 import threading
+import warnings
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from lightning_dopt._utils.tensors import tensors
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.lowrank import _private
 from lightning_dopt.lowrank.method import Factors
 
 Outputs = dict[str, Tensor]
 
 _ATTRIBUTE = "_cross_layer_outputs"
+_AGAIN = " again"
 _thread = threading.local()
 
 
@@ -38,26 +46,28 @@ class Frame:
         self.incoming, self.outgoing = incoming, {}  # type: tuple[Outputs | None, Outputs]
         self.products: Outputs | None = {} if keep else None
         self.known: Outputs = {} if known is None else known
+        self.has_gradients = True
+        """Whether all layers have run with autograd."""
 
     def record(self, name: str, y: Tensor) -> None:
-        """Store the output of a layer.
+        """Store the output of a layer."""
+        self.has_gradients = self.has_gradients and torch.is_grad_enabled()
+        self.outgoing[self._turn(name)] = y
 
-        Raises:
-            RuntimeError: the layer ran twice in one call of its block.
-        """
-        if name in self.outgoing:
-            raise RuntimeError(f"CR-Net: {name} ran twice in one call of its block; remove it from targets")
-        self.outgoing[name] = y
+    def previous(self, name: str) -> Tensor | None:
+        """Return the output of the layer in the previous block, if it ran there."""
+        return None if self.incoming is None else self.incoming.get(self._turn(name))
 
-    def previous(self, name: str) -> Tensor:
-        """Return the output of the layer in the previous block.
+    def _turn(self, name: str) -> str:
+        """Return the key of a layer's present call: a second one continues the second one of the previous block."""
+        while name in self.outgoing:
+            name += _AGAIN
+        return name
 
-        Raises:
-            RuntimeError: it did not run there.
-        """
-        if self.incoming is None or name not in self.incoming:
-            raise RuntimeError(f"CR-Net: {name} did not run in the previous block; remove it from targets")
-        return self.incoming[name]
+    @property
+    def has_repeats(self) -> bool:
+        """Whether a layer has run several times."""
+        return any(name.endswith(_AGAIN) for name in self.outgoing)
 
 
 def run(frame: Frame, block: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -70,53 +80,148 @@ def run(frame: Frame, block: Callable[..., Any], *args: Any, **kwargs: Any) -> A
         _thread.frame = before
 
 
-def current(name: str) -> Frame:
-    """Return the frame of the current call in this thread.
+def current(layer: Any) -> Frame:
+    """Return the frame in which a layer runs.
 
     Raises:
-        RuntimeError: no block is running.
+        RuntimeError: its block is neither running nor in the backward pass.
     """
     frame: Frame | None = getattr(_thread, "frame", None)
-    if frame is None:
+    if frame is not None:
+        return frame
+    reached: _Reached | None = getattr(_thread, "reached", None)
+    if reached is None or not any(each is layer for each in reached.block.modules()):
         raise RuntimeError(
-            f"CR-Net: {name} ran outside of its block, as with activation checkpointing within blocks; use recompute= instead"
+            f"CR-Net: {layer.name} ran outside of its block; remove it from targets, or use method='factored'"
         )
-    return frame
+    if reached.obstacle:
+        raise RefusalError(f"CR-Net: {reached.obstacle}")
+    return Frame(reached.incoming)
 
 
 class Carried:
-    """The outputs of block ``index`` for the next block, and the state of recomputation."""
+    """The outputs of block ``index`` of a chain for the next block, and the state of recomputation."""
 
-    def __init__(self, index: int, outputs: Outputs, tape: Any = None) -> None:
-        self.index, self.outputs, self.tape = index, outputs, tape
-
-
-def attach(hidden: Tensor, carried: Carried) -> None:
-    """Attach outputs to the tensor that goes to the next block."""
-    setattr(hidden, _ATTRIBUTE, carried)
+    def __init__(self, chain: object, index: int, outputs: Outputs, tape: Any = None) -> None:
+        self.chain, self.index, self.outputs, self.tape = chain, index, outputs, tape
 
 
-def detach(hidden: Tensor, index: int, keep: bool) -> Carried:
-    """Return the outputs attached to the input of block ``index``.
+class Pass:
+    """One call of the module that has a stack."""
+
+    def __init__(self, stack: nn.Module, outer: Pass | None) -> None:
+        self.stack = stack
+        self.outer = outer
+        self.carried: Carried | None = None
+
+
+def open_passes_in(model: nn.Module, path: str) -> None:
+    """Let each call of the nearest module around a stack be a :class:`Pass`."""
+    stack = model.get_submodule(path)
+    # Many models loop over a Sequential instead of calling it, so this begins at its parent.
+    owner = model.get_submodule(path := path.rpartition(".")[0])
+    while path and type(owner).forward is nn.Module.forward:
+        owner = model.get_submodule(path := path.rpartition(".")[0])
+    owner.register_forward_pre_hook(partial(_open, stack))
+    owner.register_forward_hook(_close, always_call=True)
+
+
+def _open(stack: nn.Module, *_: Any) -> None:
+    _thread.open = Pass(stack, getattr(_thread, "open", None))
+
+
+def _close(*_: Any) -> None:
+    # If an earlier hook has raised an error, the pass was never opened.
+    inner = getattr(_thread, "open", None)
+    if inner is not None:
+        _thread.open = inner.outer
+
+
+def _pass_of(block: nn.Module) -> Pass | None:
+    found: Pass | None = getattr(_thread, "open", None)
+    while found is not None and not _has(found.stack, block):
+        found = found.outer
+    return found
+
+
+def _has(stack: nn.Module, block: nn.Module) -> bool:
+    """Return whether a block is a member of a stack, also within the wrappers of FSDP and of checkpointing."""
+    if any(member is block for member in stack.children()):
+        return True
+    return any(module is block for module in stack.modules())
+
+
+def send(block: nn.Module, out: Any, carried: Carried | None) -> None:
+    """Pass on the outputs of a block's layers; ``None`` at the end of a chain."""
+    running = _pass_of(block)
+    if running is not None:
+        running.carried = carried
+    hidden = out[0] if isinstance(out, tuple | list) and out else out
+    # A checkpoint around several blocks replays them from this tensor, after the pass has ended.
+    if carried is not None and isinstance(hidden, Tensor) and (running is None or torch.is_grad_enabled()):
+        setattr(hidden, _ATTRIBUTE, carried)
+
+
+def receive(block: Any, hidden: Tensor | None, keep: bool) -> Carried | None:
+    """Return the outputs of the last block of the same chain that has run; ``None`` if all before this one were skipped.
 
     Args:
-        hidden: The input.
-        index: Index of the block, at least 1.
-        keep: Leave them attached, for a replay of the block; otherwise they are removed to free memory.
+        block: A block that is not the first of its chain.
+        hidden: Its input.
+        keep: Leave the outputs attached, for a replay of the block; otherwise they are removed to free memory.
 
     Raises:
-        RuntimeError: the tensor is not the output of the previous block.
+        RuntimeError: nothing tells which block has run.
     """
     carried: Carried | None = getattr(hidden, _ATTRIBUTE, None)
-    if carried is None or carried.index != index - 1:
-        found = "has none attached" if carried is None else f"comes from block {carried.index}"
-        raise RuntimeError(
-            f"CR-Net: block {index} must get the same tensor object that block {index - 1} returned, but its input {found}; "
-            "blocks must be called one after another with nothing between them"
-        )
-    if not keep:
+    if carried is not None and not keep:
         delattr(hidden, _ATTRIBUTE)
-    return carried
+    running = _pass_of(block)
+    if running is not None:
+        carried = running.carried
+    if carried is not None and carried.chain is block.chain and carried.index < block.index:
+        return carried
+    if running is not None:
+        return None
+    reached: _Reached | None = getattr(_thread, "reached", None)
+    if reached is not None and reached.block is block:
+        return None if reached.incoming is None else Carried(block.chain, block.index - 1, reached.incoming)
+    raise RuntimeError(
+        f"CR-Net: block {block.index} lacks the outputs of the block before it; call the module that has the blocks, checkpoint "
+        "with use_reentrant=False, or use method='factored'"
+    )
+
+
+class _Reached:
+    """What a replay of a block needs, or of a part of it."""
+
+    def __init__(self, block: nn.Module, frame: Frame) -> None:
+        self.block = block
+        self.incoming = frame.incoming
+        self.obstacle = ""
+        if frame.has_repeats:
+            self.obstacle = "a layer that runs twice in its block cannot be checkpointed; use method='factored'"
+        if not frame.has_gradients:
+            self.obstacle = "reentrant checkpointing would cut the gradients between blocks; set use_reentrant=False"
+
+
+def offer_in_backward(block: nn.Module, frame: Frame, out: Any) -> None:
+    """Let replays find the inputs of a frame, from when the backward pass reaches the block until it reaches the one before."""
+    waiting = [_Reached(block, frame)]
+
+    def reach(_: Tensor) -> None:
+        # The hook lives as long as the loss, and must not keep the outputs so long.
+        if waiting:
+            _thread.reached = waiting.pop()
+            _private.after_backward(_forget)
+
+    for tensor in tensors(out):
+        if tensor.grad_fn is not None:
+            tensor.register_hook(reach)  # type: ignore[no-untyped-call]
+
+
+def _forget() -> None:
+    _thread.reached = None
 
 
 def coefficient(beta: Tensor, epsilon: float) -> Tensor:
@@ -127,6 +232,8 @@ def coefficient(beta: Tensor, epsilon: float) -> Tensor:
 class FirstLinear(nn.Linear):
     """A dense layer of the first block that stores its output in the frame. Shares the tensors of the layer it replaces."""
 
+    transposed = False
+
     def __init__(self, linear: nn.Linear, name: str) -> None:
         nn.Module.__init__(self)
         self.in_features, self.out_features, self.name = linear.in_features, linear.out_features, name
@@ -134,8 +241,8 @@ class FirstLinear(nn.Linear):
 
     def forward(self, x: Tensor) -> Tensor:
         """Map (..., in) to (..., out)."""
-        y = functional.linear(x, self.weight, self.bias)
-        current(self.name).record(self.name, y)
+        y = functional.linear(x, self.weight.T if self.transposed else self.weight, self.bias)
+        current(self).record(self.name, y)
         return y
 
 
@@ -149,21 +256,24 @@ class FirstFactors(Factors):
     def forward(self, x: Tensor) -> Tensor:
         """Map (..., in) to (..., out)."""
         y = functional.linear(functional.linear(x, self.a), self.b, self.bias)
-        current(self.name).record(self.name, y)
+        current(self).record(self.name, y)
         return y
 
 
 class CrossLinear(Factors):
     """``Y_l = c(beta) Y_(l-1) + B (A x) + bias`` with one scalar ``beta`` per layer.
 
-    ``beta`` stays in float32 if the module is cast to lower precision, which would lose its small changes.
+    ``beta`` stays in float32 if the module is cast to lower precision, which would lose its small changes. Only in shards
+    does it get the type of the factors, since FSDP needs one for all.
     """
 
     beta: Tensor
+    is_sharded = False
 
     def __init__(self, linear: nn.Linear, rank: int, name: str, beta: float, learn_beta: bool, epsilon: float) -> None:
         super().__init__(linear, rank)
         self.name, self.epsilon = name, epsilon
+        self.first_beta = beta
         start = torch.full((1,), beta, device=linear.weight.device, dtype=_at_least_single(linear.weight.dtype))
         if learn_beta:
             self.beta = nn.Parameter(start)
@@ -172,8 +282,29 @@ class CrossLinear(Factors):
 
     def _apply(self, fn: Callable[..., Any], recurse: bool = True) -> CrossLinear:
         super()._apply(fn, recurse)  # type: ignore[no-untyped-call]
-        self.beta.data = self.beta.data.to(_at_least_single(self.beta.dtype))
+        if not self.is_sharded:
+            self.beta.data = self.beta.data.to(_at_least_single(self.beta.dtype))
         return self
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, value)
+        if name == "beta" and hasattr(value, "device_mesh") and not self.is_sharded:
+            self.prepare_for_shards()
+
+    def prepare_for_shards(self) -> None:
+        """Let ``beta`` have the type of the factors from now on."""
+        self.is_sharded = True
+        if isinstance(self.beta, nn.Parameter) and self.beta.dtype != self.a.dtype:
+            self.beta = nn.Parameter(self.beta.detach().to(self.a.dtype), self.beta.requires_grad)
+            warnings.warn(
+                f"CR-Net: in shards beta is {self.a.dtype}, which rounds its small steps away; use mixed precision",
+                stacklevel=1,
+            )
+
+    def reset_parameters(self) -> None:
+        """See :meth:`Factors.reset_parameters`."""
+        super().reset_parameters()
+        nn.init.constant_(self.beta, self.first_beta)
 
     def coefficient(self) -> Tensor:
         """``c(beta)``, of shape (1,)."""
@@ -191,14 +322,18 @@ class CrossLinear(Factors):
 
     def forward(self, x: Tensor) -> Tensor:
         """Map (..., in) to (..., out)."""
-        frame = current(self.name)
+        frame = current(self)
         if self.name in frame.known:
             product: Tensor = KnownProduct.apply(x, self.a, frame.known[self.name])
         else:
             product = functional.linear(x, self.a)
         if frame.products is not None:
             frame.products[self.name] = product
-        y = self.step(product, frame.previous(self.name))
+        before = frame.previous(self.name)
+        if before is None or before.shape[:-1] != x.shape[:-1]:
+            # Nothing is added, but DDP waits for a gradient of beta.
+            before = product.new_zeros(1)
+        y = self.step(product, before)
         frame.record(self.name, y)
         return y
 

@@ -38,6 +38,8 @@ class Grass(Method):
     arXiv 2406.17660.
     """
 
+    keeps_weights = True
+
     def __init__(self, every: int = 200, scale: float = 0.25) -> None:
         self.every = check_int("Grass", "every", every, 1)
         self.scale = check_float("Grass", "scale", scale, 0.0, open_low=True)
@@ -98,6 +100,7 @@ class GrassLinear(nn.Module):
     """A linear layer with the weight ``frozen``, plus ``scale * change`` in the selected ``rows`` (columns if it is tall)."""
 
     rows: Tensor
+    transposed = False
 
     def __init__(self, linear: nn.Linear, rank: int, scale: float) -> None:
         super().__init__()
@@ -105,7 +108,7 @@ class GrassLinear(nn.Module):
         self.tall = linear.out_features > linear.in_features
         shape = (self.out_features, rank) if self.tall else (rank, self.in_features)
         self.change = nn.Parameter(linear.weight.new_zeros(shape), linear.weight.requires_grad)
-        self.frozen = nn.Parameter(linear.weight.detach(), requires_grad=False)
+        self.frozen = nn.Parameter(linear.weight.detach().contiguous(), requires_grad=False)
         self.bias = linear.bias
         self.register_buffer("rows", torch.arange(rank, device=linear.weight.device))
         self.scores: Tensor | None = None
@@ -132,9 +135,25 @@ class GrassLinear(nn.Module):
         """Add the scaled change to a matrix, in place."""
         return matrix.index_add_(int(self.tall), self.rows, self.change, alpha=self.scale)
 
+    @property
     def weight(self) -> Tensor:
-        """Return the matrix that the layer multiplies by."""
-        return self.add_change(self.frozen.clone())
+        """The matrix that the layer multiplies by, for models that read it instead of calling the layer."""
+        weight = self.add_change(self.frozen.clone())
+        if self.scores is not None and weight.requires_grad:
+            weight.register_hook(self._score_whole)  # type: ignore[no-untyped-call]
+        return weight.T if self.transposed else weight
+
+    def _score_whole(self, gradient: Tensor) -> None:
+        if self.scores is not None:
+            self.scores += gradient.detach().float().square().sum(0 if self.tall else 1)
+
+    def reset_parameters(self) -> None:
+        """Initialize all tensors, as after ``to_empty``."""
+        nn.init.kaiming_uniform_(self.frozen, a=5**0.5)
+        nn.init.zeros_(self.change)
+        self.rows.copy_(torch.arange(len(self.rows)))
+        if self.bias is not None:
+            nn.init.zeros_(self.bias)
 
     def extra_repr(self) -> str:
         """Shape and rank."""

@@ -1,8 +1,9 @@
-"""LoRA and ReLoRA by ``peft``, and merging of low-rank factors into dense weights."""
+"""LoRA and ReLoRA by ``peft``."""
 
 from __future__ import annotations
 
 import re
+import warnings
 from collections.abc import Sequence
 from typing import Any
 
@@ -11,11 +12,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.checks import check_float, check_int
-from lightning_dopt._utils.products import matmul
+from lightning_dopt._utils.random import key
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lowrank.cola_sltrain import SparseLinear
-from lightning_dopt.lowrank.grass import GrassLinear
-from lightning_dopt.lowrank.method import RECORD, FactoredLinear, Factors, Method
+from lightning_dopt.lowrank.matrices import Matrix
+from lightning_dopt.lowrank.method import Method
 from lightning_dopt.lowrank.ranks import TargetLayer
 
 
@@ -36,9 +36,19 @@ class LoRA(Method):
     Source: Hu et al., "LoRA: Low-Rank Adaptation of Large Language Models", arXiv 2106.09685.
     """
 
+    keeps_weights = True
+
     def __init__(self, alpha: float = 32.0, dropout: float = 0.0) -> None:
         self.alpha = check_float(type(self).__name__, "alpha", alpha, 0.0, open_low=True)
         self.dropout = check_float(type(self).__name__, "dropout", dropout, 0.0, 1.0, open_high=True)
+
+    def serves(self, matrix: Matrix) -> bool:
+        """See :meth:`Method.serves`; also convolutions."""
+        is_padded_by_zeros = getattr(matrix.layer, "padding_mode", None) == "zeros"
+        is_plain_convolution = (
+            type(matrix.layer) is nn.Conv2d and is_padded_by_zeros and set(matrix.layer.dilation) == {1}
+        )
+        return matrix.is_linear or isinstance(matrix.layer, nn.Linear) or is_plain_convolution
 
     def cost(self, linear: nn.Linear, rank: int, first: bool) -> int:
         """See :meth:`Method.cost`; the frozen weight counts."""
@@ -51,11 +61,18 @@ class LoRA(Method):
         config = peft.LoraConfig(
             lora_alpha=self.alpha,
             lora_dropout=self.dropout,
-            target_modules=[layer.path for layer in layers],
+            # In a list, a name would also select each longer path that ends with it.
+            target_modules="|".join(re.escape(layer.path) for layer in layers),
             rank_pattern={f"^{re.escape(layer.path)}$": r for layer, r in zip(layers, ranks, strict=True)},
         )
-        frozen = {id(layer.linear.weight) for layer in layers}
-        peft.inject_adapter_in_model(config, model)  # freezes all but the factors
+        frozen = {id(model.get_submodule(layer.path).weight) for layer in layers}
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft sets it for each layer
+            peft.inject_adapter_in_model(config, model)  # freezes all but the factors
+        from lightning_dopt.lowrank._peft_layers import WITH_WEIGHT
+
+        for module in lora_layers(model).values():
+            module.__class__ = WITH_WEIGHT.get(type(module), type(module))
         for p in model.parameters():
             if id(p) in trained and id(p) not in frozen:
                 p.requires_grad_()
@@ -71,7 +88,7 @@ class ReLoRA(LoRA):
         alpha: See :class:`LoRA`.
         dropout: See :class:`LoRA`.
         every: Optimizer steps between restarts.
-        keep: Fraction of the optimizer's moments of the factors that a restart keeps, those of largest magnitude.
+        keep: Fraction of the optimizer's moments of the factors that a restart keeps, where the first moment is largest.
 
     Raises:
         ValueError: an argument out of range.
@@ -103,86 +120,59 @@ def rewarm(step: int, every: int, warmup: int) -> float:
 
 
 @torch.no_grad()
-def restart(model: nn.Module, optimizers: Sequence[Optimizer] = (), keep: float = 0.01) -> None:
+def restart(
+    model: nn.Module, optimizers: Sequence[Optimizer] = (), keep: float = 0.01, *, step: int | None = None
+) -> None:
     """Merge the factors of a LoRA model into its weights, reset ``A``, and set ``B`` to zero: the output does not change.
 
     Args:
         model: Converted by :class:`LoRA` or :class:`ReLoRA`.
         optimizers: Optimizers with moments (``exp_avg``, ``exp_avg_sq``, ``momentum_buffer``) of the factors to prune.
-        keep: Fraction of each moment to keep, its elements of largest magnitude.
+        keep: Fraction of the moments to keep, at the elements with the largest first moment.
+        step: Seeds the new ``A``, which is so the same on all ranks. ``None`` takes the number of restarts in this process.
 
     Raises:
         ValueError: the model has no LoRA layers, or ``keep`` is out of range.
     """
     check_float("restart", "keep", keep, 0.0, 1.0)
-    layers = _lora_layers(model)
+    layers = lora_layers(model)
     if not layers:
         raise RefusalError(f"restart: {type(model).__name__} has no LoRA layers")
-    for module in layers.values():
+    for number, module in enumerate(layers.values()):
         module.merge()
         module.merged_adapters.clear()
-        module.reset_lora_parameters("default", True)
-        for p in (*module.lora_A.parameters(), *module.lora_B.parameters()):
-            for optimizer in optimizers:
-                for name in ("exp_avg", "exp_avg_sq", "momentum_buffer"):
-                    moment = optimizer.state.get(p, {}).get(name)
-                    if isinstance(moment, Tensor):
-                        _prune(moment, keep)
+        module.restarts = getattr(module, "restarts", 0) + 1
+        generator = torch.Generator().manual_seed(key(module.restarts if step is None else step, number))
+        a, b = module.lora_A["default"].weight, module.lora_B["default"].weight
+        bound = a[0].numel() ** -0.5
+        a.copy_(torch.empty(a.shape, device="cpu").uniform_(-bound, bound, generator=generator))
+        b.zero_()
+        for optimizer in optimizers:
+            for factor in (a, b):
+                _prune(optimizer.state.get(factor, {}), keep)
 
 
-def _prune(moment: Tensor, keep: float) -> None:
-    flat = moment.abs().flatten()
-    count = round(keep * flat.numel())
-    mask = torch.zeros_like(flat, dtype=torch.bool)
-    mask[flat.topk(count).indices] = True
-    moment.mul_(mask.view_as(moment))
+def _prune(state: dict[str, Any], keep: float) -> None:
+    """Prune all moments at the same elements. Adam would divide a first moment without its second by epsilon."""
+    moments = [state.get(name) for name in ("exp_avg", "momentum_buffer", "exp_avg_sq")]
+    present = [moment for moment in moments if isinstance(moment, Tensor)]
+    if not present:
+        return
+    sizes = present[0].abs().flatten()
+    mask = torch.zeros_like(sizes, dtype=torch.bool)
+    # A stable sort, so that all devices break ties alike.
+    mask[sizes.argsort(descending=True, stable=True)[: round(keep * len(sizes))]] = True
+    for moment in present:
+        moment.mul_(mask.view_as(moment))
 
 
-@torch.no_grad()
-def merge(model: nn.Module) -> nn.Module:
-    """Merge low-rank layers into plain ``nn.Linear`` layers, in place: LoRA, ReLoRA, Grass, plain low rank and SLTrain.
-
-    The result computes the same up to rounding and has the module names of the model before ``convert``.
-
-    Args:
-        model: Converted by one of these methods.
-
-    Returns:
-        The model.
-
-    Raises:
-        ValueError: a layer that is not equivalent to a dense weight (CR-Net and CoLA), or no low-rank layers.
-    """
-    found: dict[str, nn.Linear] = {}
-    for path, module in _lora_layers(model).items():
-        module.merge()
-        found[path] = module.get_base_layer()
-        found[path].requires_grad_()
-    for path, module in model.named_modules():
-        if isinstance(module, (FactoredLinear, GrassLinear, SparseLinear)):
-            found[path] = _dense(module)
-        elif isinstance(module, Factors):
-            raise RefusalError(f"merge: {path} is a {type(module).__name__}, which is not equivalent to one matrix")
-    if not found:
-        raise RefusalError(f"merge: {type(model).__name__} has no low-rank layers")
-    for path, linear in found.items():
-        parent, _, child = path.rpartition(".")
-        setattr(model.get_submodule(parent), child, linear)
-    for module in model.modules():
-        vars(module).pop(RECORD, None)
-    return model
-
-
-def _dense(module: FactoredLinear | GrassLinear | SparseLinear) -> nn.Linear:
-    weight = matmul(module.b, module.a) if isinstance(module, FactoredLinear) else module.weight()
-    linear = nn.Linear(module.in_features, module.out_features, bias=False, device="meta")
-    linear.weight, linear.bias = nn.Parameter(weight), module.bias
-    return linear
-
-
-def _lora_layers(model: nn.Module) -> dict[str, Any]:
+def lora_layers(model: nn.Module) -> dict[str, Any]:
     """The layers created by ``peft``, by name; recognized by their methods, so that peft need not be imported."""
-    return {path: m for path, m in model.named_modules() if hasattr(m, "reset_lora_parameters") and hasattr(m, "merge")}
+    return {
+        path: m
+        for path, m in model.named_modules()
+        if hasattr(type(m), "reset_lora_parameters") and hasattr(m, "merge")
+    }
 
 
 def _peft() -> Any:

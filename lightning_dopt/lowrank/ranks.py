@@ -46,24 +46,36 @@ def given(rank: Any, layers: Sequence[TargetLayer], depth: int) -> list[int]:
         depth: Number of low-rank blocks.
 
     Raises:
-        ValueError: a rank out of range, a list of another length than ``depth``, a layer without a matching pattern, or a
-            pattern without a matching layer.
+        ValueError: a rank out of range, a list of another length than ``depth``, or a layer without a matching pattern.
     """
-    if isinstance(rank, dict):
-        names = {layer.name for layer in layers}
-        for pattern in rank:
-            if not any(fnmatchcase(name, pattern) for name in names):
-                raise RefusalError(f"convert(rank={rank!r}): {pattern!r} matches none of {sorted(names)}")
     return [_checked(_chosen(rank, layer), rank, layer, depth) for layer in layers]
 
 
-def _chosen(rank: Any, layer: TargetLayer) -> Any:
+def check_patterns(rank: Any, names: Sequence[str]) -> None:
+    """Refuse a rank for a pattern that matches no name of a layer."""
+    for pattern in rank if isinstance(rank, dict) else ():
+        if not any(fnmatchcase(name, pattern) for name in names):
+            raise RefusalError(f"convert(rank={rank!r}): {pattern!r} matches none of {sorted(names)}")
+
+
+def for_name(rank: Any, name: str) -> Any:
+    """Return what the user has given for the layers of a name; ``None`` if no pattern matches it."""
     if not isinstance(rank, dict):
         return rank
-    for pattern, value in rank.items():
-        if fnmatchcase(layer.name, pattern):
-            return value
-    raise RefusalError(f"convert(rank={rank!r}): has no pattern for {layer.name!r}")
+    return next((value for pattern, value in rank.items() if fnmatchcase(name, pattern)), None)
+
+
+def largest(value: Any) -> int:
+    """Return the largest rank in a result of :func:`for_name`; 1 if that depends on the layer."""
+    values = value if isinstance(value, list | tuple) else [value]
+    return max([1, *(int(each) for each in values if isinstance(each, int | float) and float(each).is_integer())])
+
+
+def _chosen(rank: Any, layer: TargetLayer) -> Any:
+    value = for_name(rank, layer.name)
+    if value is None:
+        raise RefusalError(f"convert(rank={rank!r}): has no pattern for {layer.name!r}")
+    return value
 
 
 def _checked(value: Any, rank: Any, layer: TargetLayer, depth: int) -> int:

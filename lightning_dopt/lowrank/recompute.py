@@ -208,17 +208,27 @@ class _Replayed(torch.autograd.Function):
         frame = Frame(entering, known=kept["products"])
         with torch.enable_grad():
             out = ctx.context.run(lambda: run(frame, replay.call, hidden))
-        results = [out, *(frame.outgoing[name] for name in ctx.outgoing)]
-        pairs = [(r, g) for r, g in zip(results, grads, strict=True) if g is not None and r.requires_grad]
+            root = _WithGradients.apply(grads, out, *(frame.outgoing[name] for name in ctx.outgoing))
+        # Only the graph keeps the outputs now, and frees each as soon as it has been used.
+        del out
+        frame.outgoing.clear()
         wanted = [hidden, *entering.values(), *replay.parameters]
-        found = torch.autograd.grad(
-            [r for r, _ in pairs],
-            [w for w in wanted if w.requires_grad],
-            [g for _, g in pairs],
-            allow_unused=True,
-        )
+        found = torch.autograd.grad(root, [w for w in wanted if w.requires_grad], allow_unused=True)
         answers = iter(found)
         return (None, None, None, *(next(answers) if w.requires_grad else None for w in wanted))
+
+
+class _WithGradients(torch.autograd.Function):
+    """A scalar from which the backward pass continues with given gradients of some tensors."""
+
+    @staticmethod
+    def forward(ctx: Any, gradients: Sequence[Tensor | None], *tensors: Tensor) -> Tensor:
+        ctx.gradients = gradients
+        return tensors[0].new_zeros(())
+
+    @staticmethod
+    def backward(ctx: Any, _: Tensor) -> tuple[Tensor | None, ...]:
+        return None, *ctx.gradients
 
 
 def _recovered(ctx: Any, kept: dict[str, Any]) -> Outputs:

@@ -14,14 +14,11 @@ from torch import Tensor, nn
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import first_line, read_text
 from lightning_dopt.lowrank.convert import convert_as
-
-CONVERSIONS = "low_rank.json"
-WEIGHTS = "low_rank.safetensors"
-"""Not the usual name, since neither ``transformers`` nor timm can use these weights."""
+from lightning_dopt.lowrank.notes import CONVERSIONS, WEIGHTS
 
 
 def load(folder: str | os.PathLike[str], module: nn.Module | None = None) -> Any:
-    """Load a model that ``dopt export`` has written after training with any low-rank method.
+    """Load a model that ``dopt export`` or ``save_pretrained`` has written after training with any low-rank method.
 
     Args:
         folder: The export.

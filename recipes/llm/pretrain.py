@@ -251,7 +251,7 @@ class Pretraining(CausalLM):
             about["card"]["options"]["--model.name"] = about["card"].pop("base")  # it has given the architecture only
         for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, LowRank):
-                about["low_rank"] = callback.state_dict()["options"]
+                about["low_rank"] = callback.state_dict()["conversions"]
         if "loops" in checkpoint and self._epoch is not None and not isinstance(self.trainer.strategy, RankFiles):
             _reopen_epoch(checkpoint["loops"]["fit_loop"], self._epoch)
 

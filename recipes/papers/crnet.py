@@ -89,7 +89,7 @@ def _train(args: argparse.Namespace, text: tuple[Tensor, Tensor], axes: Any) -> 
         _COMPARED,
         {"lr": args.lr},
         range(args.seed, args.seed + args.seeds),
-        own_axes={name: {"factor_lr": args.factor_lr} for name in _FACTORED},
+        own_axes={name: {"factor_lr": args.factor_lr} for name in _COMPARED},
         tuning_seeds=1,
         **figures.kept(args, *_SMALL, "tokens", "vocabulary", "rank"),
     )

@@ -497,26 +497,17 @@ def test_a_budget_is_used_up(method, profile: str, budget: float):
     assert (first < middle) == (profile == "middle")
 
 
-class Other(nn.Module):
-    def __init__(self, *widths: int, bias: bool = True) -> None:
-        super().__init__()
-        self.layers = nn.ModuleList(
-            nn.ModuleDict({"fc": nn.Linear(w, 4, bias=k == 0 or bias)}) for k, w in enumerate(widths)
-        )
-        self.norm = nn.LayerNorm(4)
-
-
 REFUSED = {
     "no such module; possible are": (lambda: gpt(), {"blocks": "layers"}),
     "Attention is not a ModuleList": (lambda: gpt(), {"blocks": "blocks.0.attention"}),
     "must be one of 'crnet'": (lambda: gpt(), {"method": "lowrank"}),
     "must be a list of names": (lambda: gpt(), {"targets": "up"}),
-    r"blocks.0 has no 'qkv'; its linear layers are \['attention.qkv'": (lambda: gpt(), {"targets": ["qkv"]}),
-    "blocks.0.mlp_norm is of type RMSNorm, only nn.Linear": (lambda: gpt(), {"targets": ["mlp_norm"]}),
-    "layers.2.fc and layers.0.fc have weights of different shapes": (lambda: Other(4, 4, 3), {"blocks": "layers"}),
-    "only one of layers.1.fc and layers.0.fc has a bias": (lambda: Other(4, 4, bias=False), {"blocks": "layers"}),
+    r"no block has a matrix 'qkv'; there are \['attention.qkv'": (lambda: gpt(), {"targets": ["qkv"]}),
+    "no block has a matrix 'mlp_norm'": (lambda: gpt(), {"targets": ["mlp_norm"]}),
+    "can be converted; blocks.3.down is frozen": (lambda: gpt().requires_grad_(False), {}),
+    "is no matrix; use method='factored'": (lambda: gpt(), {"init": "svd"}),
     "set exactly one of them": (lambda: gpt(), {"rank": None}),
-    r"blocks.1.attention.qkv is 96 x 32, its rank must be from 1 to 32": (lambda: gpt(), {"rank": 33}),
+    r"blocks.3.down is 32 x 80, its rank must be from 1 to 32": (lambda: gpt(), {"rank": 33}),
     r"rank=0\): ": (lambda: gpt(), {"rank": 0}),
     "must be in": (lambda: gpt(), {"rank": 1.5}),
     "one rank for each of the 3 low-rank blocks": (lambda: gpt(), {"rank": [3, 3]}),
@@ -536,11 +527,12 @@ def test_refused_in_one_line(message: str):
         convert(make(), **{"method": "crnet", "blocks": "blocks", "rank": 4, **options})
 
 
-def test_shared_layers_are_refused():
+def test_shared_layers_stay_dense():
     model = gpt()
     model.blocks[2].up.weight = model.blocks[1].up.weight
-    with pytest.raises(ValueError, match=r"^convert: blocks.2.up shares its weight with blocks.1.up$"):
-        convert(model, "crnet", "blocks", rank=4)
+    convert(model, "crnet", "blocks", rank=4)
+    assert model.blocks[2].up.weight is model.blocks[1].up.weight
+    assert isinstance(model.blocks[2].down, CrossLinear)
 
 
 def test_a_model_that_is_a_stack_with_names_of_its_own():
@@ -555,18 +547,21 @@ def test_a_model_that_is_a_stack_with_names_of_its_own():
     assert torch.allclose(model[1](model[0](x)), right.tanh())
 
 
-def test_blocks_must_follow_one_another():
+def test_the_tensor_may_change_between_blocks_within_a_pass():
     model = crnet()
-    model.blocks[1].register_forward_hook(lambda m, i, y: y + 1)
-    with pytest.raises(RuntimeError, match="block 2 must get the same tensor object that block 1 returned"):
-        model(TOKENS[:, 1:])
+    right = model(TOKENS[:, 1:])
+    model.blocks[1].register_forward_hook(lambda m, i, y: y.clone())
+    assert torch.equal(model(TOKENS[:, 1:]), right)
+    with pytest.raises(RuntimeError, match="block 2 lacks the outputs of the block before it; call the module"):
+        model.forward(TOKENS[:, 1:])
 
 
-def test_a_layer_that_runs_twice_is_refused():
-    model = crnet()
-    model.blocks[0].block.up.register_forward_hook(lambda m, i, y: m.forward(i[0]))
-    with pytest.raises(RuntimeError, match="up ran twice"):
-        model(TOKENS[:, 1:])
+def test_a_layer_that_runs_twice_continues_each_of_its_calls():
+    model = spread(crnet())
+    right = model(TOKENS[:, 1:])
+    for block in model.blocks:
+        block.up.forward = lambda x, up=block.up.forward: torch.cat([up(half) for half in x.chunk(2, 1)], 1)
+    torch.testing.assert_close(model(TOKENS[:, 1:]), right)
 
 
 def test_a_layer_outside_of_its_block_is_refused():

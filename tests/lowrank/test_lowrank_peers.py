@@ -427,8 +427,8 @@ def test_a_llama_of_transformers():
     assert torch.allclose(torch.cat(logits, 1), right, atol=1e-12)
     assert len(model(x, output_hidden_states=True).hidden_states) == 6
     model.train().gradient_checkpointing_enable()
-    with pytest.raises(RuntimeError, match="as with activation checkpointing within blocks; use recompute= instead"):
-        model(x, labels=x, use_cache=False).loss.backward()
+    model.zero_grad()
+    torch.testing.assert_close(gradients(model, model(x, labels=x).loss), found["none"])
 
 
 @pytest.mark.slow

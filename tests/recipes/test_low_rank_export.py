@@ -16,7 +16,6 @@ from lightning_dopt.recipes.vision.pictures import PictureFolder
 from packaging.version import Version
 from PIL import Image
 from safetensors.torch import load_file
-from torch import nn
 from torch.testing import assert_close
 
 import lightning_dopt as dopt
@@ -160,10 +159,3 @@ def test_grass_does_not_resume_without_the_callback() -> None:
     finetune("llama", "chats.jsonl", callbacks=[LowRank(2, "grass")]).trainer.save_checkpoint("last.ckpt")
     with pytest.raises(ValueError, match="add the callback LowRank"):
         finetune("llama", "chats.jsonl", ckpt_path="last.ckpt", max_epochs=2)
-
-
-def test_several_stacks_or_none_are_refused() -> None:
-    with pytest.raises(ValueError, match=r"several stacks, \['a.blocks', 'b.blocks'\]"):
-        lowrank.convert(nn.ModuleDict({"a": gpt(), "b": gpt()}), rank=2)
-    with pytest.raises(ValueError, match="found no stack"):
-        lowrank.convert(nn.Sequential(nn.Linear(2, 2), nn.ReLU()), rank=2)

@@ -45,7 +45,8 @@ def _with_own_forward(unit: nn.Module) -> nn.Module | None:
     """The part of a unit that uses its weights only within its forward, and takes any tensor as input."""
     if not isinstance(unit, CrossBlock):
         return unit
-    # Its input carries the outputs of the block before, which fully_shard would drop. Recomputation reads weights from outside.
+    # Its input may carry the outputs of the block before, which fully_shard would drop.
+    # Recomputation reads weights from outside.
     return unit.block if unit.method.recompute == "none" else None
 
 

@@ -67,10 +67,14 @@ def narrow(budget: int, share: float, args: argparse.Namespace) -> Llama:
 
 
 def optimizer_of(model: Llama, method: Any, lr: float, args: argparse.Namespace) -> torch.optim.Optimizer:
-    """Return AdamW, or GaLore for the matrices of the blocks. Low-rank factors get ``args.factor_lr`` times ``lr``."""
+    """Return AdamW, or GaLore for the matrices of the blocks.
+
+    Low-rank factors get ``args.factor_lr`` times ``lr``. So do the matrices in the blocks of a dense model, for a fair comparison.
+    """
     trained = [p for p in model.parameters() if p.requires_grad]
     if method != "galore":
         factors = {id(p) for layer in model.modules() if isinstance(layer, Factors) for p in (layer.a, layer.b)}
+        factors = factors or {id(p) for p in model.layers.parameters() if p.dim() == 2}
         thin = {"params": [p for p in trained if id(p) in factors], "lr": lr * getattr(args, "factor_lr", 1.0)}
         others = {"params": [p for p in trained if id(p) not in factors]}
         return torch.optim.AdamW([others, thin], lr=lr, weight_decay=0.0, fused=True)

@@ -1,0 +1,30 @@
+"""The private names of torch that the conversion needs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
+
+
+def has_hooks(layer: nn.Module) -> bool:
+    """Return whether a module has forward hooks."""
+    return bool(layer._forward_hooks or layer._forward_pre_hooks)
+
+
+def before_loading(module: nn.Module, hook: Callable[..., None]) -> RemovableHandle:
+    """Call ``hook(module, state_dict, prefix, ...)`` before a module loads its weights. It is public since torch 2.5."""
+    return module._register_load_state_dict_pre_hook(hook, with_module=True)  # type: ignore[no-untyped-call]
+
+
+def convolve(layer: Any, x: Tensor, kernel: Tensor) -> Tensor:
+    """Apply another kernel with the stride, padding and dilation of a convolution."""
+    return layer._conv_forward(x, kernel, None)
+
+
+def after_backward(call: Callable[[], None]) -> None:
+    """From a hook of the backward pass, call a function when that pass has ended."""
+    torch.autograd.Variable._execution_engine.queue_callback(call)

@@ -1,0 +1,240 @@
+"""Choose which layers of a model are converted, in which way, and with which ranks. Nothing is changed here."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Any, Literal
+
+from torch import nn
+
+from lightning_dopt._utils.checks import check_choice
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.lowrank import ranks, stacks, uses
+from lightning_dopt.lowrank.matrices import Matrix, joined, obstacles
+from lightning_dopt.lowrank.method import RECORD, Method
+from lightning_dopt.lowrank.ranks import Rank, TargetLayer
+from lightning_dopt.lowrank.registry import as_data
+from lightning_dopt.lowrank.stacks import Stack
+
+Conversion = dict[str, Any]
+"""How one stack is converted, as plain data.
+
+``blocks`` is the name of the stack. ``layers`` has the rank of each layer by its name there, or 0 if it stays dense at the start
+of a run. ``plain`` lists those that get plain factors instead of the ``method``'s layer. ``runs`` has the first block and the end
+of each run of blocks that the method treats together. Files from before 0.5.0 have the arguments of ``convert`` instead.
+"""
+DEFAULT_BLOCKS = "model.layers"
+
+
+@dataclass(frozen=True)
+class Request:
+    """The arguments of :func:`~lightning_dopt.lowrank.convert`."""
+
+    method: Method
+    blocks: str = DEFAULT_BLOCKS
+    targets: Sequence[str] | None = None
+    rank: Rank = None
+    budget: int | float | None = None
+    profile: Literal["uniform", "middle"] = "uniform"
+
+    def __post_init__(self) -> None:
+        check_choice("convert", "profile", self.profile, ("uniform", "middle"))
+        if isinstance(self.targets, str):
+            raise RefusalError(f"convert(targets={self.targets!r}): must be a list of names")
+        if (self.rank is None) == (self.budget is None):
+            raise RefusalError(f"convert(rank={self.rank!r}, budget={self.budget!r}): set exactly one of them")
+        if self.budget is None and self.profile != "uniform":
+            raise RefusalError(
+                f"convert(profile={self.profile!r}): needs budget=...; with rank=... set one rank per block"
+            )
+
+    def names(self, name: str) -> bool:
+        """Return whether the targets include a layer, given its name in its block."""
+        return self.targets is None or any(fnmatchcase(name, pattern) for pattern in self.targets)
+
+
+@dataclass
+class Roles:
+    """A stack with the runs of its blocks, and the paths of the layers that get plain factors."""
+
+    stack: Stack
+    runs: list[range]
+    plain: set[str]
+
+
+def choose(model: nn.Module, request: Request) -> list[Conversion]:
+    """Return the conversions for a request.
+
+    Raises:
+        ValueError: it converts nothing, or names something that the model lacks.
+    """
+    found = _stacks(model, request.blocks)
+    _check_targets(found, request)
+    _leave_dense(model, found, request)
+    return with_ranks(model, [_roles(model, stack, request) for stack in found if stack.weights], request)
+
+
+def _stacks(model: nn.Module, blocks: str) -> list[Stack]:
+    modules = dict(model.named_modules(remove_duplicate=False))
+    if blocks == "*" or (blocks == DEFAULT_BLOCKS and not isinstance(modules.get(blocks), stacks.CONTAINERS)):
+        _check_untouched(model, blocks)
+        found = stacks.stacks_in("", model)
+        others = stacks.outside(model, found)
+        # Beside the blocks of a transformer these are small projections, in which a low rank would save little.
+        if sum(each.weights for each in others) > sum(each.weights for each in found):
+            found += others
+        return found
+    if blocks not in modules:
+        possible = [name for name, module in modules.items() if name and isinstance(module, stacks.CONTAINERS)]
+        raise RefusalError(
+            f"convert(blocks={blocks!r}): {type(model).__name__} has no such module; possible are {possible}"
+        )
+    container = modules[blocks]
+    if not isinstance(container, stacks.CONTAINERS):
+        raise RefusalError(f"convert(blocks={blocks!r}): {type(container).__name__} is not a ModuleList or Sequential")
+    _check_untouched(container, blocks)
+    return stacks.stacks_in(blocks, container) or [each for each in stacks.outside(model, []) if each.path == blocks]
+
+
+def _check_untouched(scope: nn.Module, blocks: str) -> None:
+    if any(RECORD in vars(module) for module in scope.modules()):
+        raise RefusalError(f"convert(blocks={blocks!r}): is already converted")
+    for name, weight in scope.named_parameters():
+        if "lora_A" in name.split("."):
+            raise RefusalError(
+                "convert: the model already has LoRA adapters; use either those or a low-rank conversion"
+            )
+        if hasattr(weight, "device_mesh"):
+            raise RefusalError(f"convert: {name} is sharded; convert first, then shard")
+
+
+def _check_targets(found: Sequence[Stack], request: Request) -> None:
+    names = list(dict.fromkeys(name for stack in found for block in stack.blocks for name in block))
+    for pattern in request.targets or ():
+        if not any(fnmatchcase(name, pattern) for name in names):
+            raise RefusalError(
+                f"convert(targets={request.targets!r}): no block has a matrix {pattern!r}; there are {names}"
+            )
+    ranks.check_patterns(request.rank, [name for name in names if request.names(name)])
+
+
+def _leave_dense(model: nn.Module, found: Sequence[Stack], request: Request) -> None:
+    """Take the layers out of the stacks that stay as they are."""
+    reasons = obstacles(model)
+    example = "it has none between its first and its last"
+    for block in (block for stack in found for block in stack.blocks):
+        for name, matrix in list(block.items()):
+            if not request.names(name):
+                del block[name]
+            elif reason := reasons.get(matrix.path) or _objection(model, name, matrix, request):
+                example = f"{matrix.path} {reason}"
+                del block[name]
+    if not any(stack.weights for stack in found):
+        raise RefusalError(f"convert: no layer of {type(model).__name__} can be converted; {example}")
+
+
+def _objection(model: nn.Module, name: str, matrix: Matrix, request: Request) -> str:
+    if uses.is_written(model, matrix):
+        return "has a weight that the model changes in place"
+    if not (request.method.serves(matrix) or request.method.plain_elsewhere):
+        return f"is no layer for {type(request.method).__name__}; use method='factored'"
+    rank = ranks.for_name(request.rank, name)
+    if rank is None and request.rank is not None and not matrix.is_linear:
+        return "matches no pattern of the rank"
+    outputs, inputs = matrix.shape
+    if ranks.largest(rank) > min(outputs, inputs):
+        return f"is {outputs} x {inputs}, its rank must be from 1 to {min(outputs, inputs)}"
+    if not matrix.is_linear and matrix.size_at(ranks.largest(rank)) >= matrix.weight.numel():
+        return "would not become smaller; lower the rank"
+    return ""
+
+
+def _roles(model: nn.Module, stack: Stack, request: Request) -> Roles:
+    method = request.method
+
+    def is_served(matrix: Matrix) -> bool:
+        return method.serves(matrix) and (method.equals_matrix or not uses.is_read(model, matrix))
+
+    served = [{name: matrix for name, matrix in block.items() if is_served(matrix)} for block in stack.blocks]
+    runs = [range(len(served))] if stack.in_turn else []
+    is_named_single = len(served) == 1 and stack.path == request.blocks and stack.in_turn
+    if method.links_blocks and not is_named_single:
+        runs, served = _chains(stack, served)
+    own = {matrix.path for block in served for matrix in block.values()}
+    return Roles(stack, runs, {matrix.path for block in stack.blocks for matrix in block.values()} - own)
+
+
+def _chains(stack: Stack, served: list[stacks.Block]) -> tuple[list[range], list[stacks.Block]]:
+    """Return the chains of a stack, and the layers of the blocks in them that pass on their outputs."""
+    if not stack.in_turn:
+        return [], []
+    linked = []
+    for member, block in zip(stack.module.children(), served, strict=True):
+        linked.append({name: matrix for name, matrix in block.items() if not stacks.is_one_of_many(member, name)})
+    chains = list(stacks.chains(stack, linked))
+    return [run for run, _ in chains], [{name: linked[k][name] for name in names} for run, names in chains for k in run]
+
+
+def with_ranks(model: nn.Module, chosen: Sequence[Roles], request: Request) -> list[Conversion]:
+    """Give the layers of some stacks their ranks."""
+    method = request.method
+    low: list[TargetLayer] = []
+    depth = 0
+    for roles in chosen:
+        starts = {run.start for run in roles.runs}
+        for k, block in enumerate(roles.stack.blocks):
+            if block and not (method.first_dense and k in starts):
+                index = 0 if k in starts else max(k, 1)
+                low += [TargetLayer(each.path, name, index, depth, each.as_linear()) for name, each in block.items()]
+                depth += 1
+    if request.budget is None:
+        found = ranks.given(request.rank, low, depth)
+    else:
+        found = _affordable(model, {path for roles in chosen for path in roles.plain}, low, depth, request)
+    rank_of = {layer.path: rank for layer, rank in zip(low, found, strict=True)}
+    return [_as_data(roles, rank_of, method) for roles in chosen]
+
+
+def _affordable(model: nn.Module, plain: set[str], low: list[TargetLayer], depth: int, request: Request) -> list[int]:
+    if not low or request.budget is None:
+        return []
+    dense = sum(p.numel() for p in model.parameters())
+    of_plain = {layer.path: Matrix.at(model, layer.path) for layer in low if layer.path in plain}
+
+    def growth(layer: TargetLayer, rank: int) -> int:
+        if matrix := of_plain.get(layer.path):
+            return int(matrix.size_at(rank) - matrix.weight.numel())
+        before = sum(p.numel() for p in layer.linear.parameters())
+        return request.method.cost(layer.linear, rank, layer.block == 0) - before
+
+    def total(chosen: Sequence[int]) -> int:
+        return dense + sum(map(growth, low, chosen))
+
+    return ranks.affordable(request.budget, request.profile, low, depth, dense, total)
+
+
+def _as_data(roles: Roles, rank_of: dict[str, int], method: Method) -> Conversion:
+    stack = roles.stack
+    layers = {}
+    for matrix in (matrix for block in stack.blocks for matrix in block.values()):
+        if matrix.path in rank_of or matrix.path not in roles.plain:
+            layers[matrix.path.removeprefix(f"{stack.path}.")] = rank_of.get(matrix.path, 0)
+    return {
+        "method": as_data(method),
+        "blocks": stack.path,
+        "layers": layers,
+        "plain": [name for name in layers if joined(stack.path, name) in roles.plain],
+        "runs": [[run.start, run.stop] for run in roles.runs],
+    }
+
+
+def choose_as_before(model: nn.Module, request: Request) -> list[Conversion]:
+    """Return the conversion of releases before 0.5.0, for their weights: each ``nn.Linear`` of the stack ``request.blocks``."""
+    stack = stacks.stack_at(request.blocks, model.get_submodule(request.blocks))
+    names = [name for name, each in stack.blocks[0].items() if type(each.layer) is nn.Linear and request.names(name)]
+    if not names or not all(name in block for block in stack.blocks for name in names):
+        raise RefusalError(f"convert(blocks={request.blocks!r}): lacks layers that the saved model has converted")
+    stack.blocks = [{name: block[name] for name in names} for block in stack.blocks]
+    return with_ranks(model, [Roles(stack, [range(len(stack.blocks))], set())], request)

@@ -1,0 +1,93 @@
+"""Tell the user what a conversion changes, and what it loses."""
+
+from __future__ import annotations
+
+import math
+import re
+import warnings
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+
+import torch
+from torch import nn
+
+from lightning_dopt.lowrank.choice import Conversion
+from lightning_dopt.lowrank.grass import GrassLinear
+from lightning_dopt.lowrank.lora import lora_layers
+from lightning_dopt.lowrank.matrices import Matrix
+from lightning_dopt.lowrank.method import Factors, Method
+from lightning_dopt.lowrank.products import WeightFactors
+
+TRAINED = 1.3
+"""The largest singular value of a matrix, against that of random entries of its size, from which on it looks trained."""
+_SAMPLE = 8
+_SIDE = 512
+
+
+def warn_if_trained(dropped: Sequence[Matrix]) -> None:
+    """Warn if most of a sample of the matrices that are about to be dropped look trained."""
+    readable = [matrix for matrix in dropped if not matrix.weight.is_meta and min(matrix.shape) >= 16]
+    sample = readable[:: max(1, len(readable) // _SAMPLE)]
+    if 2 * sum(leading_share(matrix) > TRAINED for matrix in sample) > len(sample):
+        warnings.warn(
+            "LowRank: the weights look pretrained, and this conversion discards them; keep them with method='lora', or "
+            "approximate them with method='factored', init='svd'",
+            stacklevel=3,
+        )
+
+
+def leading_share(matrix: Matrix) -> float:
+    """Return the largest singular value of a corner of a matrix, against the limit for independent entries."""
+    weight = matrix.weight.detach()
+    rows = weight if weight.dim() == 2 else weight.reshape(-1, matrix.shape[1])
+    corner = rows[:_SIDE, :_SIDE].to("cpu", torch.float32).nan_to_num()
+    limit = float(corner.square().mean().sqrt()) * sum(map(math.sqrt, corner.shape))
+    return float(torch.linalg.matrix_norm(corner, 2)) / limit if limit else 0.0
+
+
+def factors_of(model: nn.Module) -> Iterator[nn.Parameter]:
+    """Yield the thin matrices of a converted model."""
+    for module in model.modules():
+        if isinstance(module, Factors | WeightFactors):
+            yield from (module.a, module.b)
+        elif isinstance(module, GrassLinear):
+            yield module.change
+    for layer in lora_layers(model).values():
+        yield from (*layer.lora_A.parameters(), *layer.lora_B.parameters())
+
+
+def count(weights: Iterable[nn.Parameter]) -> int:
+    """Return the elements of some weights."""
+    return sum(weight.numel() for weight in weights if not nn.parameter.is_lazy(weight))
+
+
+def summary(model: nn.Module, before: int, made: Sequence[Conversion], method: Method, init: str) -> str:
+    """Return one line about a conversion of a model that had ``before`` weights."""
+    layers = sum(rank > 0 for each in made for rank in each["layers"].values())
+    plain = sum(len(each["plain"]) for each in made)
+    name = type(method).__name__
+    kinds = f"{layers} {name} layers"
+    if plain and name != "Factored":
+        kinds = f"{layers - plain} {name} layers and {plain} with plain factors"
+    start = "start from the SVD of their weights" if init == "svd" else "start from scratch"
+    if method.keeps_weights:
+        start = "keep their weights"
+    line = f"LowRank: {before:,} weights are now {count(model.parameters()):,}"
+    trained = count(weight for weight in model.parameters() if weight.requires_grad)
+    if trained < count(model.parameters()):
+        line += f", of which {trained:,} train"
+    line += f"; {kinds} {start}"
+    for part, size in _dense_parts(model).most_common(1):
+        line += f"; the largest part left dense is {part} ({size:,})"
+    return line
+
+
+def _dense_parts(model: nn.Module) -> Counter[str]:
+    """Count the weights outside the converted layers, with those of the same name in all blocks together."""
+    layers = [module for module in model.modules() if isinstance(module, Factors | WeightFactors | GrassLinear)]
+    converted = {id(weight) for layer in (*layers, *lora_layers(model).values()) for weight in layer.parameters()}
+    parts: Counter[str] = Counter()
+    for name, weight in model.named_parameters():
+        if id(weight) not in converted:
+            parts[re.sub(r"\.\d+\.(block\.)?", ".*.", name).removesuffix(".weight")] += count([weight])
+    return parts
