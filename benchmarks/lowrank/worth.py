@@ -24,6 +24,7 @@ from torch.utils.checkpoint import checkpoint
 
 from benchmarks import tables
 from benchmarks.support.search import best_rate
+from lightning_dopt._utils.patch import patched
 from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.lowrank import CRNet, recompute
 from recipes.papers.llm import low_rank
@@ -69,7 +70,7 @@ def costs(name: str) -> list[str]:
             block.forward = partial(checkpoint, block.forward, use_reentrant=False, preserve_rng_state=False)
     with (
         mock.patch.object(nn.functional, "scaled_dot_product_attention", _fused_attention),
-        mock.patch.object(recompute.Replay, "use_inverse", lambda *_: True),  # which would read values
+        patched(recompute.Replay, use_inverse=lambda *_: True),  # which would read values
         _Peak(model) as peak,
     ):
         model(tokens).sum().backward()

@@ -139,6 +139,7 @@ class LowRank(Callback):
             self._convert(trainer, pl_module, stage)
 
         undo = patch(pl_module, configure_model=configure_model)
+        _add_notes_to_checkpoints(trainer)
         if stage == "fit":
             strategy = trainer.strategy
             patch(strategy, setup_optimizers=partial(self._setup_optimizers, strategy.setup_optimizers))
@@ -187,18 +188,6 @@ class LowRank(Callback):
         factor_rates.follow(optimizer, self.factor_lr)
         if self._first_step is not None:
             self._first_step.note_gradients(pl_module)
-
-    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Say how to load the weights, also if only they are saved."""
-        if not self._conversions:
-            return
-        if "callbacks" not in checkpoint:
-            checkpoint[KEY] = {**checkpoint.get(KEY, {}), "low_rank": self._conversions}
-        # Loaders of shards compare the names in their own ways.
-        if not (isinstance(trainer.strategy, WholeModel | ModelParallelStrategy) or _has_flat_shards(trainer)):
-            checkpoint["state_dict"][joined(self._conversions[0]["blocks"], notes.ADVICE)] = torch.zeros(
-                0, dtype=torch.uint8
-            )
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Refuse optimizers with parameters that the conversion replaced."""
@@ -319,11 +308,32 @@ def _has_flat_shards(trainer: Trainer) -> bool:
     return any(kind.__name__ == "FSDPStrategy" for kind in type(trainer.strategy).__mro__)
 
 
+def _add_notes_to_checkpoints(trainer: Trainer) -> None:
+    """A callback's own hook is not called with ``save_weights_only``, and a later one may replace the weights."""
+    strategy = trainer.strategy
+    if getattr(strategy.save_checkpoint, "func", None) is not _save_with_notes:
+        patch(strategy, save_checkpoint=partial(_save_with_notes, strategy, strategy.save_checkpoint))
+
+
+def _save_with_notes(
+    strategy: Any, save: Callable[..., None], checkpoint: dict[str, Any], *args: Any, **options: Any
+) -> None:
+    trainer = strategy.lightning_module.trainer
+    saved = _conversions_of(trainer)
+    if saved and "callbacks" not in checkpoint:
+        checkpoint[KEY] = {**checkpoint.get(KEY, {}), "low_rank": saved}
+    # Loaders of shards compare the names in their own ways.
+    if saved and not (isinstance(strategy, WholeModel | ModelParallelStrategy) or _has_flat_shards(trainer)):
+        checkpoint.get("state_dict", {})[joined(saved[0]["blocks"], notes.ADVICE)] = torch.zeros(0, dtype=torch.uint8)
+    save(checkpoint, *args, **options)
+
+
+def _conversions_of(trainer: Any) -> list[Conversion]:
+    return next((each._conversions for each in trainer.callbacks if isinstance(each, LowRank)), [])
+
+
 def _conversions_of_worker(trainer: Any) -> tuple[list[Conversion], Any]:
-    callbacks = [each for each in trainer.callbacks if isinstance(each, LowRank)]
-    return [each for callback in callbacks for each in callback._conversions], getattr(
-        trainer.lightning_module, _MARK, None
-    )
+    return _conversions_of(trainer), getattr(trainer.lightning_module, _MARK, None)
 
 
 def _convert_parent(trainer: Any, of_worker: tuple[list[Conversion], Any]) -> None:
@@ -335,6 +345,7 @@ def _convert_parent(trainer: Any, of_worker: tuple[list[Conversion], Any]) -> No
         return
     convert_as(module, saved)
     setattr(module, _MARK, options)
+    _add_notes_to_checkpoints(trainer)
     for callback in trainer.callbacks:
         if isinstance(callback, LowRank):
             callback._conversions = saved

@@ -21,7 +21,6 @@ from . import figures
 from .llm import low_rank
 
 _COMPARED = ("CR-Net", "dense", "dense, narrow", "CoLA", "plain low rank")
-_FACTORED = ("CR-Net", "CoLA", "plain low rank")
 _SMALL = {
     "layers": 4,
     "heads": 2,
@@ -87,9 +86,8 @@ def _train(args: argparse.Namespace, text: tuple[Tensor, Tensor], axes: Any) -> 
     result = sweep(
         run,
         _COMPARED,
-        {"lr": args.lr},
+        {"lr": args.lr, "factor_lr": args.factor_lr},
         range(args.seed, args.seed + args.seeds),
-        own_axes={name: {"factor_lr": args.factor_lr} for name in _COMPARED},
         tuning_seeds=1,
         **figures.kept(args, *_SMALL, "tokens", "vocabulary", "rank"),
     )
