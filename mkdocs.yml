@@ -156,6 +156,7 @@ nav:
           - Test and predict: guides/evaluate.md
           - Use the model: guides/use_model.md
       - Clusters and other set-ups:
+          - A second server: guides/second_server.md
           - Train on a cluster: guides/clusters.md
           - Train through a bucket: guides/shared_bucket.md
           - Choose a method: guides/choose.md
@@ -220,6 +221,7 @@ nav:
           - Fixed ranks through a host: measurements/relay.md
           - Large models on a home link: measurements/large_models.md
           - TRL behind a slow link: measurements/other_loops.md
+          - Servers with several devices: measurements/servers.md
           - Local updates: measurements/local_updates.md
           - Compressed gradients: measurements/compression.md
           - Speed of compressors: measurements/compressor_speed.md

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import torch
+from torch import nn
 from torch.optim import Optimizer
 
 from lightning_dopt import lowrank
@@ -136,7 +137,13 @@ class LowRank(Callback):
         def configure_model() -> None:  # no functools.wraps: Lightning would unwrap it and call nothing
             undo()  # runs once; a module with a closure cannot be pickled
             configure()
-            self._convert(trainer, pl_module, stage)
+            is_dense = not hasattr(pl_module, _MARK)
+            layouts = low_rank_checks.layouts(pl_module)
+            self._convert(pl_module)
+            if is_dense and stage == "fit":
+                low_rank_checks.renew_averages(trainer, pl_module, layouts)
+            if _has_flat_shards(trainer):
+                _prepare_for_shards(pl_module)
 
         undo = patch(pl_module, configure_model=configure_model)
         _add_notes_to_checkpoints(trainer)
@@ -144,23 +151,16 @@ class LowRank(Callback):
             strategy = trainer.strategy
             patch(strategy, setup_optimizers=partial(self._setup_optimizers, strategy.setup_optimizers))
 
-    def _convert(self, trainer: Trainer, module: LightningModule, stage: str) -> None:
+    def _convert(self, module: nn.Module) -> None:
         before = getattr(module, _MARK, None)
         if before is None:
             weights = report.count(module.parameters())
-            layouts = low_rank_checks.layouts(module)
             options = (self.blocks, self.targets, self.rank, self.budget, self.profile)
             lowrank.convert(module, self.method, *options, init=self.init)
             setattr(module, _MARK, self._options())
             rank_zero_info(report.summary(module, weights, conversions(module), self.method, self.init))
-            if stage == "fit":
-                low_rank_checks.renew_averages(trainer, module, layouts)
         elif not self._has_options(before):
             raise RefusalError(f"LowRank: the module was already converted, with {before}")
-        if _has_flat_shards(trainer):
-            for layer in module.modules():
-                if isinstance(layer, CrossLinear):
-                    layer.prepare_for_shards()
         self._conversions = conversions(module)
 
     def _has_options(self, options: dict[str, Any]) -> bool:
@@ -306,6 +306,12 @@ class LowRank(Callback):
 
 def _has_flat_shards(trainer: Trainer) -> bool:
     return any(kind.__name__ == "FSDPStrategy" for kind in type(trainer.strategy).__mro__)
+
+
+def _prepare_for_shards(module: nn.Module) -> None:
+    for layer in module.modules():
+        if isinstance(layer, CrossLinear):
+            layer.prepare_for_shards()
 
 
 def _add_notes_to_checkpoints(trainer: Trainer) -> None:

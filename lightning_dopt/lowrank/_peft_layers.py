@@ -28,4 +28,4 @@ class Conv2d(_WholeWeight, lora.Conv2d):
     """LoRA on a convolution."""
 
 
-WITH_WEIGHT = {lora.Linear: Linear, lora.Conv2d: Conv2d}
+WITH_WEIGHT: dict[type, type] = {lora.Linear: Linear, lora.Conv2d: Conv2d}

@@ -211,11 +211,12 @@ def _follow_earlier_weights(
         return
     for conversion in earlier:
         if _has_layers(saved, [conversion]):
+            targets = list(dict.fromkeys(name.partition(".")[2] for name in conversion["layers"]))
             make_dense(model)
             convert_as(model, [conversion])
             warnings.warn(
-                "these weights are from a release that converted other layers, and the model now has those; create its "
-                "optimizer after loading them",
+                "these weights are from a release that converted other layers, and the model now has those; an optimizer "
+                f"that exists already lacks them, unless convert gets targets={targets}",
                 stacklevel=1,
             )
             return

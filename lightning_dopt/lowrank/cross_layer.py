@@ -195,7 +195,7 @@ def receive(block: Any, hidden: Tensor | None, keep: bool) -> Carried | None:
 class _Reached:
     """What a replay of a block needs, or of a part of it."""
 
-    def __init__(self, block: nn.Module, frame: Frame) -> None:
+    def __init__(self, block: Any, frame: Frame) -> None:
         self.block = block
         self.incoming = frame.incoming
         self.obstacle = ""

@@ -78,7 +78,8 @@ def factor(matrix: Matrix, rank: int) -> WeightFactors:
     factors = WeightFactors(matrix, rank)
     delattr(layer, matrix.parameter)
     layer.add_module(f"{matrix.parameter}_factors", factors)
-    layer.__class__ = _with_products(getattr(layer, "dense_class", type(layer)), (*factored(layer), matrix.parameter))
+    base: type = getattr(layer, "dense_class", type(layer))
+    layer.__class__ = _with_products(base, (*factored(layer), matrix.parameter))
     return factors
 
 

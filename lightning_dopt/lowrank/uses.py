@@ -44,7 +44,8 @@ def is_read(model: nn.Module, matrix: Matrix) -> bool:
 
 def is_written(model: nn.Module, matrix: Matrix) -> bool:
     """Return whether a layer or a module around it changes its weight, which a product of factors would forget."""
-    by_itself = ("self", "write") in _uses_by(type(matrix.layer))
+    kind: type = type(matrix.layer)
+    by_itself = ("self", "write") in _uses_by(kind)
     return by_itself or (matrix.path.rpartition(".")[2], "write") in _around(model, matrix.path)
 
 

@@ -129,6 +129,7 @@ def test_a_custom_module_and_a_checkpoint_of_an_earlier_release() -> None:
     module.trainer.save_checkpoint("new.ckpt")
     checkpoint = torch.load("new.ckpt")
     del checkpoint["callbacks"]["LowRank"]["conversions"]
+    checkpoint["callbacks"]["LowRank"]["options"]["blocks"] = "blocks"  # those releases have stored the stack's name
     assert KEY not in checkpoint
     torch.save(checkpoint, "old.ckpt")
     for name in ("new", "old"):
