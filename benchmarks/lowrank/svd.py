@@ -54,8 +54,8 @@ class Classifier(L.LightningModule):
 
 
 def _samples(arrays: Any, part: str) -> tuple[Tensor, Tensor]:
-    pictures = torch.from_numpy(arrays[f"x_{part}"]).permute(0, 3, 1, 2) / 255
-    return (pictures - 0.45) / 0.225, torch.from_numpy(arrays[f"y_{part}"]).long()
+    pictures = torch.from_numpy(arrays[f"{part}_images"]).permute(0, 3, 1, 2).contiguous() / 255
+    return (pictures - 0.45) / 0.225, torch.from_numpy(arrays[f"{part}_labels"]).long()
 
 
 def measure(init: Any, arrays: Any, folder: Path) -> list[str]:

@@ -80,11 +80,12 @@ def at_scale() -> tables.Table:
         )
         rows.append([name, f"{nbytes / (4 * weights):.2f}", f"{link.transfer(nbytes):.2f}"])
     columns = ["strategy", "models that leave a server in a step", "seconds on its link"]
-    return tables.Table(columns, rows, "python -m benchmarks.tables", "none, since it is a forecast", "none")
+    return tables.Table(columns, rows, _COMMAND, "none, since it is a forecast", "none")
 
 
 def main() -> None:
     methods = sys.argv[1:] or list(METHODS)
+    FILE.with_name("servers_forecast.json").write_text(json.dumps(vars(at_scale()), indent=1) + "\n")
     runs = json.loads(FILE.read_text()) if FILE.exists() else {}
     for servers, devices in LAYOUTS:
         for link in LINKS:

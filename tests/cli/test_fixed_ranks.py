@@ -215,14 +215,15 @@ class TestMockGpu:
         assert saved["state_dict"]["model.0.0.weight"].shape == (24, 24)
 
     def test_gloo_runs_between_machines_and_nccl_within_one(self, machines):
-        job = {"strategies": ["diloco", "flexdemo"], "accelerator": "far", "devices": 2, "backends": True}
+        job = {"strategies": ["diloco", "gossip", "flexdemo"], "accelerator": "far", "devices": 2, "backends": True}
         # The device must be there before the first backward pass of a process, so these are no forks.
         host = machines.host(2, job, "--restarts", "0", python=sys.executable)
         first, second = results_of([host, machines.join("b", job, "--restarts", "0", python=sys.executable)])
         assert first["diloco"] == second["diloco"]
+        assert first["gossip"] == second["gossip"]
         expected = {((0, 1, 2, 3), "gloo"), ((0, 2), "gloo"), ((2, 3), "cpu:gloo,far:nccl")}
         # Shards also ask for a group in which their CPUs agree on the used layers.
-        for name, more in (("diloco", set()), ("flexdemo", {((2, 3), "gloo")})):
+        for name, more in (("diloco", set()), ("gossip", set()), ("flexdemo", {((2, 3), "gloo")})):
             groups = {(tuple(ranks), backend) for ranks, backend in second[f"{name} backends"] if len(ranks) > 1}
             assert groups == expected | more
 

@@ -85,8 +85,13 @@ def test_it_ends_at_the_weights_of_lightnings_trainer(results, name):
     assert all(torch.equal(*found[name]) for found in results)
 
 
-def test_several_devices_in_a_node_resume_exactly_from_the_last_complete_checkpoint(tmp_path):
-    nodes, job = Nodes(tmp_path), Job(plans.slow_link(4, within=2), 2, 0.3)
+@pytest.mark.parametrize(
+    ("name", "plan"),
+    [(None, plans.slow_link(4, within=2)), ("gossip", plans.gossip(order="awc").across_machines(2))],
+    ids=["slow_link", "gossip by name"],
+)
+def test_several_devices_in_a_node_resume_exactly_from_the_last_complete_checkpoint(name, plan, tmp_path):
+    nodes, job = Nodes(tmp_path), Job(plan, 2, 0.3)
     options = {
         "save_strategy": "steps",
         "save_steps": 3,
@@ -99,7 +104,7 @@ def test_several_devices_in_a_node_resume_exactly_from_the_last_complete_checkpo
         as_torchrun()
         trainer = make(job, rank, nodes.place, **options)
         with said() as lines:
-            weights = trained(trainer, job.plan, resume=True)
+            weights = trained(trainer, name or plan, resume=True)
         began = any("has no checkpoint" in line for line in lines)
         return weights, began, [log["eval_loss"] for log in trainer.state.log_history if "eval_loss" in log]
 
