@@ -26,9 +26,9 @@ STARTS: dict[str, Any] = {"dense": None, 'rank 64, `init="svd"`': "svd", "rank 6
 WITH_TIMM_ALONE = """
 import sys, timm, torch
 model = timm.create_model("local-dir:model", pretrained=True).eval().requires_grad_(False)
-pictures, labels = torch.load("test.pt")
+images, labels = torch.load("test.pt")
 assert "lightning_dopt" not in sys.modules
-print(float((model(pictures).argmax(1) == labels).float().mean()))
+print(float((model(images).argmax(1) == labels).float().mean()))
 """
 
 
@@ -54,8 +54,8 @@ class Classifier(L.LightningModule):
 
 
 def _samples(arrays: Any, part: str) -> tuple[Tensor, Tensor]:
-    pictures = torch.from_numpy(arrays[f"{part}_images"]).permute(0, 3, 1, 2).contiguous() / 255
-    return (pictures - 0.45) / 0.225, torch.from_numpy(arrays[f"{part}_labels"]).long()
+    images = torch.from_numpy(arrays[f"{part}_images"]).permute(0, 3, 1, 2).contiguous() / 255
+    return (images - 0.45) / 0.225, torch.from_numpy(arrays[f"{part}_labels"]).long()
 
 
 def measure(init: Any, arrays: Any, folder: Path) -> list[str]:
@@ -85,7 +85,7 @@ def main() -> None:
             rows.append([name, *measure(init, arrays, Path(folder))])
         print(*rows[-1], flush=True)
     command = "python -m benchmarks.lowrank.svd cifar10_12k.npz"
-    spread = f"one seed; {STEPS} steps of 64 pictures at 32 pixels, with one untuned learning rate for all"
+    spread = f"one seed; {STEPS} steps of 64 images at 32 pixels, with one untuned learning rate for all"
     table = tables.Table(["model", "million weights", "accuracy"], rows, command, "CPU", spread)
     (tables.RESULTS / "lowrank_svd.json").write_text(json.dumps(vars(table), indent=1) + "\n")
 

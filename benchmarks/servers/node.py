@@ -94,7 +94,9 @@ def _with_decent_dp(network: Network, steps: int) -> None:
         return torch.optim.AdamW([weight for _, weight in named], fused=True)
 
     dist.init_process_group("gloo")
-    model = DecentralizedDataParallel(network, optimizer, topology="alternating-exp-ring", bucket_size_in_mb=BUCKET_MB)
+    # Its topology for servers needs several devices in each.
+    topology = "alternating-exp-ring" if os.environ["LOCAL_WORLD_SIZE"] != "1" else "complete"
+    model = DecentralizedDataParallel(network, optimizer, topology=topology, bucket_size_in_mb=BUCKET_MB)
     for batch in torch.randn(steps, 2, WIDTH):
         model(batch).backward()
     dist.barrier()

@@ -47,6 +47,9 @@ class AdaptiveBatch(Callback):
     Source: "AdLoCo", arXiv 2508.18182, its adaptive batches and switch mode; merging is ``plans.adloco``.
     """
 
+    needs_single_ranks = True
+    """Keeps a strategy from joining the ranks of a machine by itself, which would average their gradients."""
+
     def __init__(self, eta: float = 0.8, largest: int = 64, threshold: float = 1.0) -> None:
         self.eta = check_float("AdaptiveBatch", "eta", eta, 0.0, open_low=True, open_high=True)
         self.largest = check_int("AdaptiveBatch", "largest", largest, 1)

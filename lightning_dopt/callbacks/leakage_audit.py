@@ -55,7 +55,7 @@ class LeakageAudit(Callback):
     Sources: see :func:`~lightning_dopt.privacy.audit.reconstruct` and :func:`~lightning_dopt.privacy.audit.inversion_influence`.
     """
 
-    reads_own_messages = True
+    needs_single_ranks = True
     """Keeps a strategy from joining the ranks of a machine by itself: the audit knows the batches of one rank only."""
 
     def __init__(

@@ -6,7 +6,7 @@ what it receives. A message is never put together from the bytes of several rank
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -82,19 +82,26 @@ class _PassedOn(Pending):
         self.label = label
         self._receive = receive
         self._result: Any = None
-        self._broadcasts: Sequence[Pending] | None = None
+        self._parts: list[Tensor] = []
+        self._broadcast: Pending | None = None
 
     @override
     def pass_on(self) -> None:
-        if self._broadcasts is not None:
+        if self._result is not None:
             return
         result = self._result = self._receive()
-        tensors = [result] if isinstance(result, Tensor) else [result[j] for j in sorted(result)]
-        self._broadcasts = [self.inside.broadcast(tensor, f"{self.label}/site") for tensor in tensors]
+        parts = self._parts = [result] if isinstance(result, Tensor) else [result[j] for j in sorted(result)]
+        if parts:
+            # One broadcast, however many machines have sent something.
+            joined = parts[0] if len(parts) == 1 else torch.cat(parts)
+            self._broadcast = self.inside.broadcast(joined, f"{self.label}/site")
 
     @override
     def wait(self) -> Any:
         self.pass_on()
-        for broadcast in self._broadcasts or ():
-            broadcast.wait()
+        if self._broadcast is not None:
+            joined = self._broadcast.wait()
+            if len(self._parts) > 1 and self.inside.rank > 0:
+                for part, received in zip(self._parts, joined.split([len(each) for each in self._parts]), strict=True):
+                    part.copy_(received)
         return self._result

@@ -133,7 +133,6 @@ class CrossBlock(nn.Module):
         self.chain = chain
         self.block, self.index, self.names, self.method = block, index, names, method
         self.is_last, self.stored = index == count - 1, checkpoints(count, method.segment)
-        self.training = block.training
 
     def __getattr__(self, name: str) -> Any:
         try:

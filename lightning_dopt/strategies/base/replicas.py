@@ -21,7 +21,8 @@ Within = int | Literal["auto"] | None
 
 _BUCKETS = 8
 """The last bucket of gradients travels after backward, so it should have no more than this part of them."""
-_SMALLEST_BUCKET_MB = 0.25
+_MB_FOR_EACH_MACHINE = 0.25
+"""A bucket takes a message for each other machine. Smaller ones cost more in calls than their overlap saves."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +98,9 @@ class Replicas:
         choices = _Choices()
         if machines > 1:
             # With manual optimization, a batch may have several steps and no forward pass between them.
-            choices = _Choices(per_machine, getattr(module, "automatic_optimization", True), _bucket_mb(module))
+            choices = _Choices(
+                per_machine, getattr(module, "automatic_optimization", True), _bucket_mb(module, machines)
+            )
         new = self._with(plan, choices)
         arranged = new if begun is None else self._with(plan, _Choices.of_text(begun))
         self.notice = _notice(plan, arranged, new)
@@ -114,11 +117,11 @@ class Replicas:
         return _in_buckets(plan, choices.bucket_mb).across_machines(choices.within)
 
 
-def _bucket_mb(module: nn.Module | None) -> float:
+def _bucket_mb(module: nn.Module | None, machines: int) -> float:
     if module is None:
         return _Choices.bucket_mb
     nbytes = sum(p.nbytes for p in module.parameters() if p.requires_grad and not nn.parameter.is_lazy(p))
-    return min(max(round(nbytes / _BUCKETS / 1e6, 2), _SMALLEST_BUCKET_MB), _Choices.bucket_mb)
+    return min(max(round(nbytes / _BUCKETS / 1e6, 2), _MB_FOR_EACH_MACHINE * (machines - 1)), _Choices.bucket_mb)
 
 
 def _in_buckets(plan: Plan, bucket_mb: float) -> Plan:

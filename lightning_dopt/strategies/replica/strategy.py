@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from datetime import timedelta
+from functools import cached_property
 from typing import Any, Literal
 
 import torch
@@ -255,6 +256,11 @@ class ReplicaStrategy(Collectives):
             self._arrange()
         check_ranks(self)
 
+    @cached_property
+    def _replicas(self) -> Replicas:
+        """The constructor sets it; this serves a strategy that an earlier release has pickled."""
+        return Replicas(type(self).__name__, "auto" if vars(self).get("_follows_nodes") else self.plan.within)
+
     @property
     def may_miss_ranks(self) -> bool:
         """Whether a step or a round may take place without some ranks."""
@@ -268,7 +274,7 @@ class ReplicaStrategy(Collectives):
         per_machine = self.num_processes
         if module is not None:
             begun = self._checkpoints.restored_plan
-            if any(getattr(callback, "reads_own_messages", False) for callback in self._trainer.callbacks):
+            if any(getattr(callback, "needs_single_ranks", False) for callback in self._trainer.callbacks):
                 per_machine = 1
         self.plan = self._replicas.arrange(self.plan, self.num_nodes, per_machine, module, begun)
 
