@@ -113,6 +113,8 @@ class Pass:
         self.stack = stack
         self.outer = outer
         self.carried: Carried | None = None
+        self.received: dict[nn.Module, Carried | None] = {}
+        """What the latest block has got, in case it is called again."""
 
 
 def open_passes_in(model: nn.Module, path: str) -> None:
@@ -124,6 +126,11 @@ def open_passes_in(model: nn.Module, path: str) -> None:
         owner = model.get_submodule(path := path.rpartition(".")[0])
     owner.register_forward_pre_hook(partial(_open, stack))
     owner.register_forward_hook(_close, always_call=True)
+
+
+def is_pass_hook(hook: object) -> bool:
+    """Return whether a hook is one of :func:`open_passes_in`. Blocks that follow each other directly need none."""
+    return getattr(hook, "func", hook) in (_open, _close)
 
 
 def _open(stack: nn.Module, *_: Any) -> None:
@@ -156,6 +163,8 @@ def send(block: nn.Module, out: Any, carried: Carried | None) -> None:
     running = _pass_of(block)
     if running is not None:
         running.carried = carried
+        if block not in running.received:
+            running.received = {}
     hidden = out[0] if isinstance(out, tuple | list) and out else out
     # A checkpoint around several blocks replays them from this tensor, after the pass has ended.
     if carried is not None and isinstance(hidden, Tensor) and (running is None or torch.is_grad_enabled()):
@@ -178,7 +187,8 @@ def receive(block: Any, hidden: Tensor | None, keep: bool) -> Carried | None:
         delattr(hidden, _ATTRIBUTE)
     running = _pass_of(block)
     if running is not None:
-        carried = running.carried
+        carried = running.received.get(block, running.carried)
+        running.received = {block: carried}
     if carried is not None and carried.chain is block.chain and carried.index < block.index:
         return carried
     if running is not None:

@@ -55,7 +55,8 @@ class WeightFactors(nn.Module):
 
     def forward(self) -> Tensor:
         """Return the weight, in the type that it would have as a parameter."""
-        return (self.b @ self.a).to(self.a.dtype).view(self.shape)
+        # A rank may hold only some of the experts.
+        return (self.b @ self.a).to(self.a.dtype).view(-1, *self.shape[1:])
 
     def extra_repr(self) -> str:
         """Shape and rank."""

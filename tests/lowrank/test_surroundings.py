@@ -367,3 +367,14 @@ def test_weights_of_an_earlier_release_bring_their_layers(method, size):
         model.load_state_dict(earlier.state_dict())
     assert list(model.state_dict()) == list(earlier.state_dict())
     assert torch.equal(model(X), earlier(X))
+
+
+def test_a_block_that_is_tried_first_gets_the_same_outputs_again():
+    def try_first(block, args):
+        block.forward(*args)
+
+    model = crnet()
+    right = model(X)
+    for block in model.blocks:
+        block.register_forward_pre_hook(try_first)
+    assert torch.equal(model(X), right)

@@ -16,6 +16,7 @@ from lightning_dopt.comm.groups import device_of
 from lightning_dopt.engine import equal
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, move_data_to_device
+from lightning_dopt.lowrank.crnet import CrossBlock
 from lightning_dopt.strategies.base.whole import broadcast_into, give_memory, tensors_of
 from lightning_dopt.strategies.local_learning.heads import Heads
 from lightning_dopt.strategies.pipeline.absent import Absent, empty_out, fill_in, is_absent, readable
@@ -49,8 +50,14 @@ def cut_module(options: PipelineOptions, module: LightningModule, count: int, de
         if network is None:
             raise RefusalError(f"Replay(network={options.network!r}): {type(module).__name__} has no such module")
         if options.split is not None:
-            return cut(network, at=options.split, example=example)
-        return cut(network, count, balance=options.balance, example=example, device=device)
+            stages = cut(network, at=options.split, example=example)
+        else:
+            stages = cut(network, count, balance=options.balance, example=example, device=device)
+    for stage in stages:
+        blocks = [part for part in stage.modules() if isinstance(part, CrossBlock)]
+        if blocks and min(block.index for block in blocks):
+            raise RefusalError(f"{NAME}: cannot cut the chained blocks of a CR-Net; use LowRank(method='factored')")
+    return stages
 
 
 class StagesOfModule:

@@ -16,6 +16,7 @@ from torch import Tensor, fx, nn
 
 from lightning_dopt._utils.patch import kept_modes
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.lowrank.cross_layer import is_pass_hook
 
 from .stage import Unit
 
@@ -46,7 +47,7 @@ def trace(model: nn.Module, at: Sequence[str]) -> fx.Graph:
     owner = type(model).__name__
     for name in ["", *sorted(opened)]:
         module = model.get_submodule(name)
-        if module._forward_hooks or module._forward_pre_hooks:
+        if not all(map(is_pass_hook, [*module._forward_hooks.values(), *module._forward_pre_hooks.values()])):
             raise RefusalError(
                 f"cut(model={owner}): the hooks of '{name or owner}' would not run, because a cut is inside of it"
             )

@@ -11,13 +11,14 @@ from torch import Tensor, nn
 
 from lightning_dopt._utils.probe import widened
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.lowrank.crnet import CrossBlock
 
 
 def find_blocks(owner: str, model: nn.Module, pattern: str | None) -> dict[str, nn.Module]:
     """Return the blocks by name: the elements of the list of equal modules with the most parameters, among those that fit.
 
     Raises:
-        ValueError: there is no such list.
+        ValueError: there is no such list, or its blocks cannot be tried one by one.
     """
     lists = {
         name: part
@@ -32,6 +33,8 @@ def find_blocks(owner: str, model: nn.Module, pattern: str | None) -> dict[str, 
             "blocks; name it with blocks=, or use another strategy"
         )
     name = max(lists, key=lambda name: sum(p.numel() for p in lists[name].parameters()))
+    if any(isinstance(block, CrossBlock) and block.index for block in lists[name]):
+        raise RefusalError(f"{owner}: cannot split the chained blocks of a CR-Net; use LowRank(method='factored')")
     return {f"{name}.{k}": block for k, block in enumerate(lists[name])}
 
 

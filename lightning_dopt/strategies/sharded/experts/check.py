@@ -12,6 +12,7 @@ from lightning_dopt._utils import probe as _probe
 from lightning_dopt._utils.tensors import wide
 
 from .dispatch import own_part
+from .layers import tables_with
 
 _EXPERTS, _TOKENS = 4, 256
 """The size of the comparison; all experts of a layer may not fit on a device."""
@@ -37,7 +38,7 @@ def problem(
     choices = scores.topk(min(chosen, count)).indices.to(choices.dtype)
 
     def compare(dtype: Callable[[torch.dtype], torch.dtype], precise: bool) -> bool:
-        own = {key: p for key, p in experts._parameters.items() if p is not None}
+        own = dict(experts.named_parameters(remove_duplicate=False))
         table = {
             key: _probe.random_weight(torch.Size([count, *p.shape[1:]]), dtype(p.dtype), device, 3 + k)
             for k, (key, p) in enumerate(own.items())
@@ -47,8 +48,8 @@ def problem(
 
         def some(first: int, last: int) -> Callable[..., Tensor]:
             def call(*inputs: Tensor) -> Tensor:
-                cut = dict(experts._parameters) | {key: value[first:last] for key, value in table.items()}
-                with _probe.probing(experts, device, {experts: cut}, precise):
+                cut = {key: value[first:last] for key, value in table.items()}
+                with _probe.probing(experts, device, tables_with(experts, cut), precise):
                     experts.num_experts = last - first
                     return forward(experts, *inputs)
 

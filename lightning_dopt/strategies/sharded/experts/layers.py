@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Mapping
 from typing import Any
 
 from torch import nn
 
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.lowrank.products import WeightFactors
 
 
 def find_experts(owner: str, model: nn.Module) -> dict[str, Any]:
@@ -33,8 +35,22 @@ def arguments(experts: nn.Module, args: Any, kwargs: Any) -> tuple[Any, ...]:
     return inspect.signature(experts.forward).bind(*args, **kwargs).args if kwargs else tuple(args)
 
 
+def tables_with(experts: nn.Module, weights: Mapping[str, Any]) -> dict[nn.Module, dict[str, Any]]:
+    """Return the tables of parameters of experts and of their factors, with other tensors under the same names."""
+    tables: dict[nn.Module, dict[str, Any]] = {part: dict(part._parameters) for part in _parts(experts)}
+    for path, weight in weights.items():
+        part, _, name = path.rpartition(".")
+        tables[experts.get_submodule(part)][name] = weight
+    return tables
+
+
+def _parts(experts: nn.Module) -> list[nn.Module]:
+    return [experts, *(child for child in experts.children() if isinstance(child, WeightFactors))]
+
+
 def _holds_experts(module: nn.Module) -> bool:
-    count, weights = getattr(module, "num_experts", None), list(module.parameters(recurse=False))
+    count = getattr(module, "num_experts", None)
+    weights = [weight for part in _parts(module) for weight in part.parameters(recurse=False)]
     return (
         isinstance(count, int)
         and any(weight.dim() == 3 for weight in weights)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any, Literal, NamedTuple
 
@@ -21,7 +21,7 @@ from lightning_dopt.strategies.sharded.split._private import allow_anomaly_detec
 
 from . import check
 from .dispatch import Dispatch
-from .layers import arguments, find_experts
+from .layers import arguments, find_experts, tables_with
 from .profile import fastest, profile
 
 OWNER = "ShardedStrategy(split='experts')"
@@ -95,7 +95,7 @@ def _routed_class(usual: Any) -> type:
     from torch.distributed.fsdp import FSDPModule
 
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        with patched(self, _parameters=_own_weights(self)):
+        with _computing_with(self, _own_weights(self)):
             return usual.__call__(self, *args, **kwargs)
 
     def forward(self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -108,13 +108,21 @@ def _routed_class(usual: Any) -> type:
 
 def _own_weights(experts: nn.Module) -> dict[str, Any]:
     """This rank's experts as ordinary tensors. Their gradients sum the losses of all ranks, and become the mean."""
-    own: dict[str, Any] = dict(experts._parameters)
+    own: dict[str, Any] = dict(experts.named_parameters(remove_duplicate=False))
     for name, weight in own.items():
         if hasattr(weight, "to_local"):
             own[name] = local = weight.to_local()
             if torch.is_grad_enabled() and local.requires_grad:
                 local.register_hook(partial(torch.div, other=weight.device_mesh.size()))
     return own
+
+
+@contextmanager
+def _computing_with(experts: nn.Module, weights: Mapping[str, Any]) -> Iterator[None]:
+    with ExitStack() as stack:
+        for part, table in tables_with(experts, weights).items():
+            stack.enter_context(patched(part, _parameters=table))
+        yield
 
 
 class ExpertSplit:
@@ -165,7 +173,7 @@ class ExpertSplit:
         autocast = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else None
         call = _Call(tokens.shape[1], choices.shape[1], *map(_DTYPES.index, (tokens.dtype, weights.dtype, autocast)))
         trained = [
-            any(w is not None and w.requires_grad for w in own.values()),
+            any(w.requires_grad for w in own.values()),
             tokens.requires_grad or weights.requires_grad,
         ]
         if not (torch.is_grad_enabled() and any(trained)):
@@ -173,7 +181,7 @@ class ExpertSplit:
             return self._dispatch(index, own)(tokens, choices, weights)
         self.agreement.route(experts, (*call, *trained), optional=False)
         if self.chunks is None:
-            detached = {name: w if w is None else w.detach().requires_grad_(w.requires_grad) for name, w in own.items()}
+            detached = {name: w.detach().requires_grad_(w.requires_grad) for name, w in own.items()}
             self.seconds = profile(self._dispatch(index, detached), tokens, choices, weights)
             self.chunks = fastest(self.seconds)
         self._calls += 1
@@ -197,10 +205,10 @@ class ExpertSplit:
 
     def _dispatch(self, index: int, own: Mapping[str, Any]) -> Dispatch:
         experts = self._layers[index]
-        count = len(next(weight for weight in own.values() if weight is not None))
+        count = len(next(iter(own.values())))
 
         def compute(*inputs: Tensor) -> Tensor:
-            with patched(experts, _parameters=own, num_experts=count):
+            with _computing_with(experts, own), patched(experts, num_experts=count):
                 output: Tensor = type(experts).__bases__[1].forward(experts, *inputs)  # type: ignore[attr-defined]
             return output
 
