@@ -25,7 +25,7 @@ errors _utils/checks _utils/docstrings _utils/names _utils/patch _utils/part _ut
 checkpoints/format _earlier _utils/random
 _utils/tensors _utils/probe _utils/later _utils/memory _utils files tools
 comm topology sync flat compress optim outer sync/apply combine sync/transport
-sync/ladder corrections sync/checks plan sync/elastic_checks plans
+sync/ladder corrections sync/checks sync/two_levels plan sync/elastic_checks plans
 engine engine/simulate engine/forecast sites privacy/audit lowrank pretrained
 lightning data
 checkpoints processes strategies/base strategies/replica strategies/named strategies/machine strategies/restarts
@@ -43,6 +43,7 @@ BETWEEN_FAMILIES = {
 RUNTIMES = ("runtime", "split", "experts", "planner")
 EXCEPTIONS = {
     ("sync/checks", "plan"),  # only for annotations
+    ("sync/two_levels", "plan"),  # likewise
 }
 PRIVATE_USERS = Path(__file__).with_name("private_names.txt")
 """The files that use private names of other libraries. Remove lines; for a new use, take a file that is listed."""

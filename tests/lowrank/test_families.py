@@ -6,28 +6,18 @@ import pickle
 import numpy
 import pytest
 import torch
-from lightning.pytorch import LightningModule
 from torch.utils.data import DataLoader
 
 from benchmarks import tables
 from lightning_dopt import lowrank
 from lightning_dopt.callbacks import LowRank
-from tests.lowrank.families import FAMILIES, RANK, converted_share, outputs, table, waves
+from tests.lowrank.families import FAMILIES, RANK, converted_share, outputs, table
+from tests.lowrank.models import Task, dense, loss
 from tests.support.trainer_tools import trainer
 
 pytest.importorskip("transformers")
 pytestmark = pytest.mark.slow
 every_family = pytest.mark.parametrize("name", FAMILIES)
-
-
-def dense(name):
-    torch.manual_seed(0)
-    return FAMILIES[name][0]()
-
-
-def loss(model, name):
-    out = outputs(model, name)
-    return (out - waves(*out.shape)).square().mean()
 
 
 def gradients(model, name):
@@ -41,22 +31,6 @@ def gradients(model, name):
 def idle_layers(found):
     names = [key.replace(".block.", ".") for key, gradient in found.items() if gradient is None]
     return {key.replace(".weight_factors", "").rpartition(".")[0] for key in names}
-
-
-class Task(LightningModule):
-    def __init__(self, name):
-        super().__init__()
-        self.name = name
-        self.model = dense(name)
-
-    def training_step(self, batch):
-        return loss(self.model, self.name)
-
-    def validation_step(self, batch):
-        self.log("loss", loss(self.model, self.name), batch_size=1)
-
-    def configure_optimizers(self):
-        return torch.optim.AdamW(self.parameters(), 1e-3)
 
 
 @every_family

@@ -8,8 +8,7 @@ import lightning_dopt as dopt
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.strategies.sharded.experts.split import routed_layers
 from recipes.llm import ByteGPT
-from tests.lowrank.test_families import Task
-from tests.lowrank.test_surroundings import Net
+from tests.lowrank.models import Net, Task
 from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
 from tests.support.versions import SHARDS
 

@@ -17,35 +17,12 @@ from lightning_dopt.callbacks import LowRank
 from lightning_dopt.lowrank.convert import conversions, convert_as
 from lightning_dopt.lowrank.registry import as_data
 from tests.lowrank.families import FAMILIES, outputs
+from tests.lowrank.models import Block, Net
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 from tests.support.versions import SHARDS
 
 X = torch.arange(12.0).sin().view(3, 4)
 slow = pytest.mark.slow
-
-
-class Block(nn.Module):
-    def __init__(self, hidden=24):
-        super().__init__()
-        self.mlp = nn.Sequential(nn.Linear(16, hidden), nn.Tanh(), nn.Linear(hidden, 16))
-
-    def forward(self, x):
-        return x + self.mlp(x)
-
-
-class Net(nn.Module):
-    def __init__(self, hidden=(24,) * 4, block=Block):
-        super().__init__()
-        self.stem = nn.Linear(4, 16)
-        self.blocks = nn.ModuleList(map(block, hidden))
-        self.head = nn.Linear(16, 1)
-
-    def forward(self, x, skipped=()):
-        x = self.stem(x)
-        for k, block in enumerate(self.blocks):
-            if k not in skipped:
-                x = 0.9 * block(x)
-        return self.head(x)
 
 
 def crnet(**options):

@@ -55,7 +55,7 @@ def cut_module(options: PipelineOptions, module: LightningModule, count: int, de
             stages = cut(network, count, balance=options.balance, example=example, device=device)
     for stage in stages:
         blocks = [part for part in stage.modules() if isinstance(part, CrossBlock)]
-        if blocks and min(block.index for block in blocks):
+        if {block.chain for block in blocks} != {block.chain for block in blocks if block.index == 0}:
             raise RefusalError(f"{NAME}: cannot cut the chained blocks of a CR-Net; use LowRank(method='factored')")
     return stages
 
