@@ -1,8 +1,8 @@
 # CR-Net with DiLoCo: 8-bit messages of a smaller model, every 30 steps.
 # Command:   dopt fit -c recipes/llm/crnet_small.yaml
 # Hardware:  CPU, 2 processes of 1 thread each, on two busy cores
-# Wall clock: about 8 min, of which 1 min is computing (one run)
-# Expected:  val/loss about 1.99, comm/bytes 25 MB (diloco.yaml, the dense model: 1.98, 48 MB)
+# Wall clock: about 9.5 min, of which 2.5 min are processor time (one run)
+# Expected:  val/loss about 2.01, comm/bytes 25 MB (diloco.yaml, the dense model: 1.98, 48 MB)
 #            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0

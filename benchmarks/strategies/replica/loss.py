@@ -1,4 +1,4 @@
-"""``python -m benchmarks.servers.loss``: the loss of four servers with four devices each, beside DDP.
+"""``python -m benchmarks.strategies.replica.loss``: the loss of four servers with four devices each, beside DDP.
 
 A server is simulated as one rank with the batches of its devices, which the tests show to be the same. The first seed searches the
 learning rate of each method in factors of two, until both neighbors are worse. Three other seeds give the result.
@@ -66,7 +66,7 @@ def main() -> None:
         rows.append([name, *cells])
         print(*rows[-1], flush=True)
     spread = "mean and standard deviation of three seeds; a fourth chose the learning rate in brackets"
-    table = tables.Table(["strategy", *TASKS], rows, "python -m benchmarks.servers.loss", "CPU", spread)
+    table = tables.Table(["strategy", *TASKS], rows, "python -m benchmarks.strategies.replica.loss", "CPU", spread)
     (tables.RESULTS / "servers_loss.json").write_text(json.dumps(asdict(table), indent=1) + "\n")
 
 

@@ -1,4 +1,4 @@
-"""``python -m benchmarks.servers.speed [METHOD ...]``: the bytes that leave a server, and the time of a step.
+"""``python -m benchmarks.strategies.replica.speed [METHOD ...]``: the bytes that leave a server, and the time of a step.
 
 Real ranks run over gloo behind the links of ``dopt slow``. Computing is a sleep.
 It needs a quiet machine, and ``pip install decent-dp``.
@@ -15,7 +15,7 @@ from pathlib import Path
 
 import lightning_dopt as dopt
 from benchmarks import tables
-from benchmarks.servers import node
+from benchmarks.strategies.replica import node
 from benchmarks.support import ranks
 from lightning_dopt.engine.forecast import forecast, square_layers
 
@@ -34,7 +34,7 @@ METHODS = {
     "powersgd": "`plans.powersgd()`",
 }
 FILE = tables.RESULTS / "servers.json"
-_COMMAND = "python -m benchmarks.servers.speed"
+_COMMAND = "python -m benchmarks.strategies.replica.speed"
 _COLUMNS = ["strategy", *(f"{servers} servers of {devices}" for servers, devices in LAYOUTS)]
 
 

@@ -1,4 +1,4 @@
-"""One server of :mod:`benchmarks.servers.speed`. It forks its ranks for each method, so that torch is imported once."""
+"""One server of :mod:`benchmarks.strategies.replica.speed`. It forks its ranks for each method, so that torch is imported once."""
 
 from __future__ import annotations
 
