@@ -54,6 +54,7 @@ def on_streams(world: ProcessGroupWorld, plan: dopt.Plan, joined: bool = True) -
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(side_stream, "functions_of", lambda device: streams)
+        patch.setattr(side_stream, "has_streams", lambda device: True)
         patch.setattr(PendingWork, "wait", waits)
         if not joined:
             patch.setattr(side_stream.SideStream, "join", lambda self: None)
