@@ -53,7 +53,9 @@ def given(rank: Any, layers: Sequence[TargetLayer], depth: int) -> list[int]:
 
 def check_patterns(rank: Any, names: Sequence[str]) -> None:
     """Refuse a rank for a pattern that matches no name of a layer."""
-    for pattern in rank if isinstance(rank, dict) else ():
+    if not isinstance(rank, dict):
+        return
+    for pattern in rank:
         if not any(fnmatchcase(name, pattern) for name in names):
             raise RefusalError(f"convert(rank={rank!r}): {pattern!r} matches none of {sorted(names)}")
 

@@ -79,7 +79,9 @@ def _uses_in(code: CodeType) -> Iterator[Use]:
         if step.opname == "LOAD_ATTR" and step.argval == "weight":
             owner = steps[k - 1].argval
             # Since Python 3.13, one instruction may load two variables.
-            yield str(owner[-1] if isinstance(owner, tuple) else owner), "write" if _writes(steps[k + 1 :]) else "read"
+            if isinstance(owner, tuple):
+                owner = owner[-1]
+            yield str(owner), "write" if _writes(steps[k + 1 :]) else "read"
 
 
 def _writes(following: list[dis.Instruction]) -> bool:

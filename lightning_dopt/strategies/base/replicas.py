@@ -38,7 +38,10 @@ class _Choices:
         """Read the choices in the text of a stored plan."""
         site = re.search(r"\bSites\(size=(\d+)\)", plan)
         bucket = re.search(r"\bbucket_mb=([\d.]+)", plan)
-        return cls(int(site[1]) if site else 1, "order='awc'" in plan, float(bucket[1]) if bucket else cls.bucket_mb)
+        within = int(site[1]) if site else 1
+        overlaps = "order='awc'" in plan
+        bucket_mb = float(bucket[1]) if bucket else cls.bucket_mb
+        return cls(within, overlaps, bucket_mb)
 
 
 class Replicas:
