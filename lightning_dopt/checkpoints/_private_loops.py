@@ -48,6 +48,16 @@ def first_batch(trainer: Trainer, device: Any) -> Any:
     """The first training batch on a device, from a loader of its own, before any loader of the Trainer exists."""
     loaders = trainer.fit_loop._data_source.dataloader()
     batch, _, _ = next(iter(CombinedLoader(loaders, "max_size_cycle")))
+    return on_device(trainer, batch, device)
+
+
+def fresh_loaders(trainer: Any) -> Any:
+    """Ask for the loaders of the present fit, validation, test or prediction, before the Trainer does."""
+    return getattr(trainer, f"{trainer.state.fn.value}_loop")._data_source.dataloader()
+
+
+def on_device(trainer: Trainer, batch: Any, device: Any) -> Any:
+    """Move a batch to a device, with the module's hooks."""
     batch = trainer.lightning_module._on_before_batch_transfer(batch)
     return trainer.strategy.batch_to_device(batch, device)
 

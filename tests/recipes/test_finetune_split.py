@@ -23,7 +23,7 @@ from lightning_dopt.strategies.pipeline import own_stages
 from lightning_dopt.strategies.pipeline.absent import is_absent
 from lightning_dopt.strategies.pipeline.runtime import Direct
 from lightning_dopt.strategies.pipeline.runtime.activations import Activations
-from lightning_dopt.strategies.pipeline.runtime.families import family_of
+from lightning_dopt.strategies.pipeline.runtime.found import find_family
 from tests.support import recipe_jobs
 from tests.support.decoders import FAMILIES, decoder
 from tests.support.own_disks import Nodes
@@ -332,7 +332,7 @@ def test_a_family_that_passes_more_than_the_hidden_state_is_refused(tmp_path: Pa
             return forward(self, *args, **options)
 
     monkeypatch.setattr(body, "forward", with_skip_connection)
-    with pytest.raises(ValueError, match=r"Olmo2ForCausalLM.*register_family"):
+    with pytest.raises(ValueError, match=r"Olmo2ForCausalLM.*sharded"):
         CausalLM(name, split=True)
 
 
@@ -340,7 +340,7 @@ def test_a_family_that_passes_more_than_the_hidden_state_is_refused(tmp_path: Pa
 def test_short_rows_tell_what_a_block_keeps_of_long_ones(kind: str, changes: dict) -> None:
 
     model = decoder(kind, max_position_embeddings=512, use_cache=False, **changes).train()
-    family = family_of(model)
+    family = find_family(model)
     planned = Activations(model, family, torch.device("cpu"), nullcontext).of_block(1, 2, 512)
     saved = {}
     hooks = torch.autograd.graph.saved_tensors_hooks(

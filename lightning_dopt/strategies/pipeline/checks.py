@@ -247,12 +247,12 @@ def own_names() -> Iterator[None]:
     """
     try:
         yield
-    except ValueError as error:
+    except RefusalError as error:
         text = str(error)
         for theirs, ours in (("cut(at=", "split="), ("cut(stages=", "split=None, stages="), ("Replay(", "")):
             if text.startswith(theirs):
-                raise RefusalError(f"{NAME}({ours}{text[len(theirs) :]}") from None
-        raise RefusalError(f"{NAME}: {text}") from None
+                raise RefusalError(f"{NAME}({ours}{text[len(theirs) :]}") from error.__cause__
+        raise RefusalError(f"{NAME}: {text}") from error.__cause__
 
 
 def number_of(batch: Any, entry: int | str | None) -> torch.Tensor | None:

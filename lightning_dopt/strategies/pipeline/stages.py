@@ -21,6 +21,7 @@ from lightning_dopt.strategies.base.whole import broadcast_into, give_memory, te
 from lightning_dopt.strategies.local_learning.heads import Heads
 from lightning_dopt.strategies.pipeline.absent import Absent, empty_out, fill_in, is_absent, readable
 from lightning_dopt.strategies.pipeline.checks import NAME, PipelineOptions, own_names
+from lightning_dopt.strategies.pipeline.example import example_call
 from lightning_dopt.strategies.pipeline.runtime import Stage, cut
 
 HOST = torch.device("cpu")
@@ -31,16 +32,14 @@ def cut_module(options: PipelineOptions, module: LightningModule, count: int, de
 
     Args:
         options: Say which network, and where or by what to cut it.
-        module: The whole module; its ``example_input_array``, if there is one, is the network's example.
+        module: The whole module.
         count: Number of stages.
         device: Where the stages will run.
 
     Raises:
         ValueError: there is no such network, it cannot be cut, or an example is missing.
     """
-    example = module.example_input_array
-    example = example[0] if isinstance(example, tuple) and len(example) == 1 else example
-    example = example.to(next(module.parameters(), example).device) if isinstance(example, Tensor) else None
+    example = example_call(module, options.network)
     if options.balance == "time" and example is None:
         raise RefusalError(
             f"{NAME}(balance='time'): needs {type(module).__name__}.example_input_array, an input of the network"

@@ -22,7 +22,6 @@ from lightning_dopt.comm import plain
 from lightning_dopt.comm.checksum import digest
 from lightning_dopt.compress._wire import as_bytes
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.flat.slots import distinct
 from lightning_dopt.lightning import LightningModule, Precision
 from lightning_dopt.strategies.base.whole import WAY, wait_for_all
 from lightning_dopt.strategies.local_learning.attachment import unchanged_metrics
@@ -32,12 +31,14 @@ from lightning_dopt.strategies.pipeline.checks import NAME, PipelineOptions, num
 from lightning_dopt.strategies.pipeline.logs import StepLogs
 from lightning_dopt.strategies.pipeline.runtime import Pipeline, Replay, TorchPipeline
 from lightning_dopt.strategies.pipeline.runtime.batches import cut_batch, samples
+from lightning_dopt.strategies.pipeline.runtime.calls import Call
 from lightning_dopt.strategies.pipeline.runtime.handover import loss_with_gradients, take_gradients
 from lightning_dopt.strategies.pipeline.runtime.means import zero_of
 from lightning_dopt.strategies.pipeline.runtime.replay import replaced_forward
 from lightning_dopt.strategies.pipeline.runtime.shares import Loss, LossShares, Seeded
 from lightning_dopt.strategies.pipeline.runtime.trace import Unchanged
 from lightning_dopt.strategies.pipeline.stages import StagesOfModule
+from lightning_dopt.strategies.pipeline.traces import without_traces
 
 Undo = Callable[[], object]
 _ADVICE = (
@@ -114,6 +115,14 @@ class StagedStep:
         self.last_logs = StepLogs(self.module, pipeline, [self.last], self.apart)
         for runner in pipeline.runners:
             runner.own_loss, runner.weigh = self.own_loss, self._weighted
+            runner.inputs_again = self._inputs_again
+            if self.replay is not None and runner.last is not None:
+                self.replay.result = runner.last.result
+
+    @property
+    def _takes_calls(self) -> bool:
+        """Whether the stages take any arguments, and not only one tensor."""
+        return self.pipeline.runners[0].last is not None
 
     # ------------------------------------------------------------------ training
 
@@ -151,13 +160,8 @@ class StagedStep:
     def _try_first_half(self, batch: Any) -> None:
         """Run the step up to the network without leaving a trace, so that all ranks refuse what the first one would."""
         part = cut_batch(batch, min(self.pipeline.program.microbatches, samples(batch)))[0][0]
-        with (
-            forked_random(self.parts.device),
-            unchanged_metrics(self.module),
-            _unchanged_attributes(self.module),
-            self.pipeline.runners[0].context(),
-        ):
-            self.inputs(part)
+        with forked_random(self.parts.device), self.pipeline.runners[0].context():
+            self._inputs_again(part)
 
     def _weighted(self, loss: Loss, output: Any, m: int, parts: Sequence[Any], seeded: Seeded) -> Tensor:
         """The share of a micro-batch in the loss. In the first step a refusal is kept, so that all ranks can raise it."""
@@ -186,8 +190,7 @@ class StagedStep:
         assert self.replay is not None
         with (
             patched(self.replay, on_log=lambda *_, **__: None),
-            unchanged_metrics(self.module),
-            _unchanged_attributes(self.module),
+            without_traces(self.module),
         ):
             return self.replay.loss(output, part)
 
@@ -207,10 +210,14 @@ class StagedStep:
         with unchanged_metrics(self.module):
             return self.replay.loss(output, part)
 
-    def inputs(self, part: Any) -> Tensor:
+    def inputs(self, part: Any) -> Tensor | Call:
         """The network's input for a micro-batch."""
         assert self.replay is not None
-        return self.replay.inputs(part)
+        return self.replay.call(part) if self._takes_calls else self.replay.inputs(part)
+
+    def _inputs_again(self, part: Any) -> Tensor | Call:
+        with without_traces(self.module):
+            return self.inputs(part)
 
     def compare(self, batch: Any) -> None:
         """Refuse batches that differ between the ranks of the pipeline. Collective.
@@ -238,7 +245,7 @@ class StagedStep:
             The step's result on this rank, elsewhere ``None``.
 
         Raises:
-            ValueError: the step calls the network more than once, or not with one tensor.
+            ValueError: the step calls the network more than once, or with arguments that the stages do not take.
         """
         here, calls = self.pipeline.rank == self.last, 0
 
@@ -283,21 +290,29 @@ class StagedStep:
                 del vars(network)["forward"]
             yield
 
+    def _why_not_in_stages(self, call: Call) -> str:
+        if not self._takes_calls and not call.is_one_tensor:
+            return "must be called with one tensor and nothing else"
+        if call.needs_all_blocks:
+            return f"must be called without {call.needs_all_blocks}"
+        return ""
+
     def _called(self, *args: Any, **kwargs: Any) -> Any:
-        if not (self.in_step and _is_one_tensor(args, kwargs)) and self.parts.runs_alone:
+        suits_stages = not self._why_not_in_stages(Call(args, kwargs))
+        if not (self.in_step and suits_stages) and self.parts.runs_alone:
             return self._usual(*args, **kwargs)
-        if not self.in_step and _is_one_tensor(args, kwargs):
+        if not self.in_step and suits_stages:
             wait_for_all(f"{NAME}: a call of the network", self.timeout)
         return self._forward(*args, **kwargs)
 
     def _forward(self, *args: Any, to: int | None = None, **kwargs: Any) -> Any:
-        if not _is_one_tensor(args, kwargs):
+        call = Call(args, kwargs)
+        if reason := self._why_not_in_stages(call):
             raise RefusalError(
-                f"{NAME}(network={self.network!r}): must be called with one tensor and nothing else; put other calls, such as "
-                f"generate, into {WAY}"
+                f"{NAME}(network={self.network!r}): {reason}; put other calls, such as generate, into {WAY}"
             )
         self._check_trace()
-        return self.pipeline.forward([*args, *kwargs.values()][0], to)
+        return self.pipeline.forward(call if self._takes_calls else next(tensors(call)), to)
 
     def clip_for(self, plugin: Precision) -> Undo:
         """Let a precision plugin clip by the norm over all stages. Returns a function that undoes this."""
@@ -322,25 +337,3 @@ class StagedStep:
             distributed_available_fn=lambda: (replicas is not None or id(metric) in apart) and available(),
             process_group=group if group is not None else replicas,
         )
-
-
-def _is_one_tensor(args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
-    given = [*args, *kwargs.values()]
-    return len(given) == 1 and isinstance(given[0], Tensor)
-
-
-@contextmanager
-def _unchanged_attributes(module: LightningModule) -> Iterator[None]:
-    """Within the block, what a step counts or collects in attributes and buffers of the module itself is forgotten."""
-    own = dict(vars(module))
-    lengths = [(value, len(value)) for value in own.values() if isinstance(value, list)]
-    buffers = [(name, buffer, distinct(buffer).clone()) for name, buffer in module.named_buffers(recurse=False)]
-    try:
-        yield
-    finally:
-        vars(module).update(own)
-        for value, length in lengths:
-            del value[length:]
-        for name, buffer, before in buffers:
-            module._buffers[name] = buffer
-            distinct(buffer.data).copy_(before)

@@ -65,8 +65,8 @@ class PipelineStrategy(PipelineEvaluation):
 
     Args:
         split: The modules of the network that start a new stage: their indices or names, in order; ``None`` makes equal stages.
-            See :func:`~lightning_dopt.strategies.pipeline.runtime.cut`; the module's ``example_input_array``, if there is one, is
-            its ``example``.
+            See :func:`~lightning_dopt.strategies.pipeline.runtime.cut`; its ``example`` is the module's ``example_input_array``,
+            or what the step makes of two samples.
         schedule: The name of a schedule, see :func:`~lightning_dopt.strategies.pipeline.runtime.make_program`. With ``"local"``
             each stage learns from a loss of its own, and no gradients are sent.
         num_microbatches: Number of micro-batches of a batch; a batch with fewer samples has one micro-batch for each.

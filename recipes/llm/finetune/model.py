@@ -31,7 +31,7 @@ from .dataset import Batch
 from .loss import LeanLoss, places_of
 from .pretrained import Tokenization
 from .samples import as_text, generate
-from .stage_loader import StageLoader, require_family
+from .stage_loader import StageLoader
 from .stored import IGNORED
 from .template import plain_template
 
@@ -139,7 +139,7 @@ class CausalLM(WholeRun):
                 raise InputError(f"--model.activation_checkpointing: {type(self.model).__name__} does not support it")
             self.model.gradient_checkpointing_enable({"use_reentrant": False})
         self._use_cache = getattr(config, "use_cache", True)
-        # Pipelines call the model with one tensor, so this cannot be an argument of the call.
+        # A split model is called with one tensor, so this cannot be an argument of the call.
         config.use_cache = False
         self.model.train()
         self.perplexity = _Perplexity()
@@ -244,7 +244,6 @@ class CausalLM(WholeRun):
             raise InputError(
                 "--data.packing does not work with a pipeline; remove it, or use --trainer.strategy sharded"
             )
-        require_family(self.model)
         if self._data.batch_size < strategy.num_microbatches:
             raise InputError(
                 f"--data.batch_size={self._data.batch_size}: must be at least the pipeline's num_microbatches, "

@@ -11,15 +11,18 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 from typing_extensions import override
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank.saved import is_low_rank
 from lightning_dopt.pretrained import causal_lm, layers
 from lightning_dopt.pretrained.weight_files import WeightFiles
 from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.strategies.pipeline.absent import empty_out
-from lightning_dopt.strategies.pipeline.runtime import Family, Stage, cut, make_program
+from lightning_dopt.strategies.pipeline.runtime import Stage, make_program
 from lightning_dopt.strategies.pipeline.runtime.activations import Activations
-from lightning_dopt.strategies.pipeline.runtime.families import block_stages, family_of, family_units
-from lightning_dopt.strategies.pipeline.runtime.family_check import try_layout_of_llama
+from lightning_dopt.strategies.pipeline.runtime.families import family_units
+from lightning_dopt.strategies.pipeline.runtime.family_check import check_found
+from lightning_dopt.strategies.pipeline.runtime.found import INSTEAD, FoundFamily, find_family
+from lightning_dopt.strategies.pipeline.runtime.found_stage import found_stages
 from lightning_dopt.tools import release_freed_memory
 
 from ..._common.data_sharing import gather, on_every_rank
@@ -39,15 +42,16 @@ _SCHEDULES = ("eager_1f1b", "1f1b", "gpipe")
 """The schedules with one stage for each rank."""
 
 
-def require_family(model: nn.Module) -> Family:
-    """Return the family of a model, and refuse a model without one."""
-    fault = "" if family_of(model) else try_layout_of_llama(model)
-    family = family_of(model)
-    if family is None:
-        raise InputError(
-            f"a pipeline cannot cut {type(model).__name__} as it cuts Llama: {fault}; use --trainer.strategy sharded, or "
-            "say where its blocks are with lightning_dopt.pipeline.register_family"
-        )
+def require_family(model: nn.Module) -> FoundFamily:
+    """Return the family of a model, and refuse one that cannot be cut before each of its blocks."""
+    advice = "use --trainer.strategy sharded"
+    try:
+        family = find_family(model)
+        check_found(family, range(1, len(family.groups)))
+    except RefusalError as error:
+        raise InputError(str(error).replace(INSTEAD, advice)) from error
+    if family.needs_call or list(family.groups) != [name for name, _ in family_units(model, family)]:
+        raise InputError(f"{type(model).__name__} passes more than the hidden state to its blocks; {advice}")
     return family
 
 
@@ -237,7 +241,8 @@ class StageLoader:
 
     def _load(self) -> None:
         model, strategy = self._module.model, self._strategy
-        stages = cut(model, at=[self._blocks[first] for first in self.bounds[1:-1]], how="blocks")
+        starts = [len(self._family.before) + first for first in self.bounds[1:-1]]
+        stages: list[Stage] = [*found_stages(self._family, starts)]
         own = stages[strategy.global_rank]
         samples = on_every_rank(self._module.trainer, lambda: self._read(own))
         holders: dict[int, list[int]] = {}
@@ -293,7 +298,7 @@ class StageLoader:
         if head is not model.get_output_embeddings():
             return stage
         first = len(units) - len(stage.names)
-        *_, body, rest = block_stages(model, self._family, sorted({first, len(units) - 1} - {0}))
+        *_, body, rest = found_stages(self._family, sorted({first, len(units) - 1} - {0}))
         self.shape = loss.shape_after(head, rest.to(self._strategy.root_device), model.config)
         return stage if self.shape is None else _BeforeHead(body, name, head)
 

@@ -411,7 +411,7 @@ def test_families_can_be_registered() -> None:
 
     torch.manual_seed(0)
     batch = torch.randn(4, 4, dtype=torch.float64), targets(4, torch.Generator())
-    with pytest.raises(ValueError, match="cannot be traced"):
+    with pytest.raises(ValueError, match="needs an example"):
         cut(Decoder(), 2)
     register_family(Decoder, Family("blocks", ("first",), ()))
     equal_to_the_model(Decoder(), batch, lambda m: cut(m, 3), programs(3))

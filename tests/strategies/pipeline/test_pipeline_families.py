@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from lightning_dopt.strategies.pipeline.runtime import Family, cut, families, register_family
+from lightning_dopt.strategies.pipeline.runtime import Family, cut, register_family, registered
 from lightning_dopt.strategies.pipeline.runtime.cut import cut_points
 from tests.support.decoders import FAMILIES, decoder
 from tests.support.versions import SPLIT_MODELS
@@ -17,7 +17,7 @@ LIKE_LLAMA = Family("model.layers", ("model.embed_tokens",), ("model.norm", "lm_
 
 @pytest.fixture(autouse=True)
 def _own_registry(monkeypatch) -> None:
-    monkeypatch.setattr(families, "_FAMILIES", dict(families._FAMILIES))
+    monkeypatch.setattr(registered, "_FAMILIES", dict(registered._FAMILIES))
 
 
 def assert_exact_at_every_cut(model) -> None:
@@ -49,11 +49,19 @@ def test_a_registered_family_may_scale_its_embeddings_and_logits() -> None:
     assert_exact_at_every_cut(model)
 
 
-def test_a_wrong_family_is_refused_without_the_weights_of_the_model() -> None:
+@pytest.mark.slow
+def test_stages_that_differ_are_refused_without_the_weights_of_the_model(monkeypatch) -> None:
     with torch.device("meta"):
         model = decoder("qwen3", hidden_size=8192, intermediate_size=32768, vocab_size=150_000)
-    register_family(type(model), Family("model.layers", ("model.embed_tokens", "model.norm"), ("lm_head",)))
-    with pytest.raises(ValueError, match=r"^register_family\(Qwen3ForCausalLM\): the output of its stages differs"):
+    block = type(model.model.layers[0])
+    forward = block.forward
+
+    def with_hidden_channel(self, hidden, *, position_embeddings, **options):
+        position_embeddings[0].mul_(1.5)  # reaches the next block, but not the next stage
+        return forward(self, hidden, position_embeddings=position_embeddings, **options)
+
+    monkeypatch.setattr(block, "forward", with_hidden_channel)
+    with pytest.raises(ValueError, match=r"^cut\(model=Qwen3ForCausalLM\): the output of its stages differs"):
         cut(model, 2)
 
 

@@ -1,6 +1,7 @@
 """Pipeline parallelism: a model cut into stages on several ranks, with compressed activations and gradients."""
 
 from .batches import cut_batch
+from .calls import Call
 from .checker import Report, check
 from .cut import cut
 from .engines import make_pipeline
@@ -18,6 +19,7 @@ from .torch_engine import TorchPipeline
 __all__ = [
     "AQSGD",
     "Action",
+    "Call",
     "Clapping",
     "Direct",
     "Family",

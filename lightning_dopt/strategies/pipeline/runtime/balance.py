@@ -20,6 +20,7 @@ from lightning_dopt._utils.random import forked_random
 from lightning_dopt._utils.tensors import synchronize, tensors
 from lightning_dopt.comm import plain
 
+from .calls import Call
 from .stage import Unit
 
 REPEATS = 5
@@ -58,7 +59,7 @@ def parameter_counts(units: Sequence[Unit]) -> list[float]:
 def measured_times(
     model: nn.Module,
     units: Sequence[Unit],
-    example: Tensor,
+    example: Tensor | Call,
     repeats: int = REPEATS,
     *,
     device: torch.device | None = None,
@@ -68,18 +69,19 @@ def measured_times(
     Buffers, random number generators and gradients are unchanged afterwards. With ``torch.distributed`` initialized, the times
     of rank 0 are broadcast, so all ranks must call this. With ``device``, a copy of one unit at a time is timed there.
     """
+    home = next(tensors(example)).device
     calls: dict[str, list[tuple[Any, Any]]] = {name: [] for name, _ in units}
 
     def keep(name: str, module: nn.Module, args: Any, kwargs: Any) -> None:
         calls[name].append((args, kwargs))
 
-    with kept_values(model.buffers()), forked_random(example.device):
+    with kept_values(model.buffers()), forked_random(home):
         with ExitStack() as hooks, torch.no_grad():
             for name, module in units:
                 hooks.enter_context(module.register_forward_pre_hook(partial(keep, name), with_kwargs=True))
-            model(example)
-        with forked_random(device or example.device):
-            times = [_fastest(module, calls[name], repeats, device or example.device) for name, module in units]
+            Call.of(example).apply(model)
+        with forked_random(device or home):
+            times = [_fastest(module, calls[name], repeats, device or home) for name, module in units]
     if dist.is_available() and dist.is_initialized():
         times = plain.broadcast(times, 0)
     return times

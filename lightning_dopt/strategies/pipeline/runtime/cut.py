@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import pairwise
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -13,11 +14,23 @@ from lightning_dopt._utils.checks import check_choice, check_int
 from lightning_dopt.errors import RefusalError
 
 from .balance import balanced, measured_times, parameter_counts
-from .families import BlockStage, Family, block_stages, family_of, family_units, is_custom
-from .family_check import check_family
+from .calls import Call
+from .family_check import check_family, check_found
+from .found import INSTEAD, find_family
+from .found_stage import found_stages
+from .registered import (
+    BlockStage,
+    Family,
+    family_units,
+    is_custom,
+    is_of_transformers,
+    registered_family,
+    registered_stages,
+)
 from .stage import SequentialStage, Stage, Unit
+from .stand_ins import is_stack
 from .tied import check_buffers
-from .trace import trace, units_of
+from .trace import UntraceableError, trace, units_of
 from .traced import split
 
 How = Literal["auto", "sequential", "blocks", "trace"]
@@ -25,12 +38,20 @@ Balance = Literal["parameters", "time"]
 Build = Callable[[Sequence[int]], Sequence[Stage]]
 
 
+class _Cuts(NamedTuple):
+    """The modules that may begin a stage, their sizes, and a function that builds the stages from their indices."""
+
+    units: list[Unit]
+    sizes: list[float]
+    build: Build
+
+
 def cut(
     model: nn.Module,
     stages: int | None = None,
     at: Sequence[int | str] | None = None,
     balance: Balance = "parameters",
-    example: Tensor | None = None,
+    example: Tensor | Call | None = None,
     how: How = "auto",
     *,
     device: torch.device | None = None,
@@ -41,19 +62,20 @@ def cut(
     Three kinds of models can be cut:
 
     * ``"sequential"``: an ``nn.Sequential`` without hooks. Nested ones are cut, too.
-    * ``"blocks"``: a model of a known :class:`~.Family`, which has a list of blocks with modules before
-      and after it: Llama, Qwen, Mistral, Phi-3, Gemma and GPT-2 of Hugging Face, and classes passed to ``register_family``.
+    * ``"blocks"``: a model with a list of blocks. A forward pass shows where only the hidden state passes on, unless the class
+      was given to ``register_family``. Models of Hugging Face are cut so, and those that take masks or cannot be traced.
     * ``"trace"``: all other models. The model's forward is traced with ``torch.fx``. Modules that contain no cut stay whole.
       Skip connections that cross a cut are packed into one tensor together with the activation.
 
     Args:
-        model: The model. It takes one tensor with the batch in the first dimension.
+        model: The model. Its tensors have the batch in the first dimension.
         stages: Number of stages.
         at: Where each stage after the first begins, in order: names of modules, such as ``"layers.4"``, or, for an
             ``nn.Sequential``, indices of children.
         balance: The size that ``stages`` balances: ``"parameters"``, or ``"time"`` of forward and backward, measured with
             ``example``. With ``torch.distributed`` initialized, all ranks use the times of rank 0, and all must call this.
-        example: An input of the model, for ``balance="time"`` and for traced models if several tensors cross a cut.
+        example: An input of the model, or all its arguments as a ``Call``. It is needed for ``balance="time"``, to find the
+            blocks of a model that takes more than tokens, and for a traced model if several tensors cross a cut.
         how: One of the three kinds; ``"auto"`` uses the first that fits.
         device: Where times are measured, with a copy of one module at a time; ``None`` measures where the model is.
 
@@ -67,17 +89,21 @@ def cut(
         raise RefusalError(f"cut(stages={stages!r}, at={at!r}): give exactly one of them")
     if balance == "time" and (stages is None or example is None):
         raise RefusalError("cut(balance='time'): needs stages=... and example=..., an input to measure with")
-    units, build = _plan(model, at, example, _kind(model, how))
+    call = None if example is None else Call.of(example)
+    units, sizes, build = _cuts(model, at, call, how)
     if at is not None:
         starts = _starts(model, units, at)
     else:
         count = check_int("cut", "stages", stages, 1)
         if count > len(units):
-            raise RefusalError(f"cut(stages={count!r}): the model has only {len(units)} modules")
+            raise RefusalError(
+                f"cut(stages={count!r}): the model has only {len(units)} modules that can begin a stage; "
+                f"take fewer stages, or {INSTEAD}"
+            )
         if balance == "time" and example is not None:
             starts = balanced(measured_times(model, units, example, device=device), count)
         else:
-            starts = balanced(parameter_counts(units), count)
+            starts = balanced(sizes, count)
     made = list(build(starts))
     check_buffers(made)
     return made
@@ -85,34 +111,53 @@ def cut(
 
 def cut_points(model: nn.Module, at: Sequence[int | str] | None = None, how: How = "auto") -> list[Unit]:
     """Return the modules of a model that may begin a stage, in order; ``at`` opens the modules that contain these."""
-    return _plan(model, at, None, _kind(model, how))[0]
+    return _cuts(model, at, None, how).units
 
 
-def _kind(model: nn.Module, how: How) -> str:
+def _cuts(model: nn.Module, at: Sequence[int | str] | None, call: Call | None, how: How) -> _Cuts:
     check_choice("cut", "how", how, ("auto", "sequential", "blocks", "trace"))
-    fits = {"sequential": _open(model), "blocks": family_of(model) is not None, "trace": True}
-    kind = next(name for name, fit in fits.items() if fit) if how == "auto" else how
-    if not fits[kind]:
-        needs = (
-            "an nn.Sequential without hooks" if kind == "sequential" else "of a class registered with register_family"
-        )
-        raise RefusalError(f"cut(model={type(model).__name__}, how={how!r}): must be {needs}")
-    return kind
+    family = registered_family(model)
+    has_blocks = family is not None or any(map(is_stack, model.modules()))
+    owner = f"cut(model={type(model).__name__}, how={how!r})"
+    if how == "sequential" and not _open(model):
+        raise RefusalError(f"{owner}: must be an nn.Sequential without hooks")
+    if how == "blocks" and not has_blocks:
+        raise RefusalError(f"{owner}: must be of a class registered with register_family, or have a list of blocks")
 
-
-def _plan(
-    model: nn.Module, at: Sequence[int | str] | None, example: Tensor | None, kind: str
-) -> tuple[list[Unit], Build]:
-    """Return the modules that may begin a stage, and a function that builds the stages from their indices."""
-    if kind == "sequential":
+    if how in ("auto", "sequential") and _open(model):
         units = list(_units(model))
-        return units, lambda starts: [SequentialStage(units[a:b]) for a, b in pairwise([0, *starts, len(units)])]
-    family = family_of(model) if kind == "blocks" else None
-    if family is not None:
+        return _Cuts(units, parameter_counts(units), partial(_sequential_stages, units))
+    takes_more = call is not None and not call.is_one_tensor
+    if how != "trace" and (is_of_transformers(model) or (takes_more and has_blocks)):
+        return _found_cuts(model, call)
+    example = None if call is None or takes_more else call.first
+    if how != "trace" and family is not None:
         units = family_units(model, family)
-        return units, lambda starts: _checked_stages(model, family, starts, example)
-    graph = trace(model, [name for name in at or () if isinstance(name, str)])
-    return units_of(model, graph), lambda starts: split(model, graph, starts, example)
+        return _Cuts(units, parameter_counts(units), lambda starts: _checked_stages(model, family, starts, example))
+    if how == "blocks":
+        return _found_cuts(model, call)
+    try:
+        graph = trace(model, [name for name in at or () if isinstance(name, str)])
+    except UntraceableError:
+        if how == "trace" or not has_blocks:
+            raise
+        return _found_cuts(model, call)
+    units = units_of(model, graph)
+    return _Cuts(units, parameter_counts(units), lambda starts: split(model, graph, starts, example))
+
+
+def _sequential_stages(units: Sequence[Unit], starts: Sequence[int]) -> list[Stage]:
+    return [SequentialStage(units[a:b]) for a, b in pairwise([0, *starts, len(units)])]
+
+
+def _found_cuts(model: nn.Module, call: Call | None) -> _Cuts:
+    family = find_family(model, call)
+
+    def build(starts: Sequence[int]) -> Sequence[Stage]:
+        check_found(family, starts)
+        return found_stages(family, starts)
+
+    return _Cuts([(name, family.frame.units[name]) for name in family.groups], family.sizes(), build)
 
 
 def _checked_stages(
@@ -120,7 +165,7 @@ def _checked_stages(
 ) -> list[BlockStage]:
     if starts and is_custom(model):
         check_family(model, family, starts, example)
-    return block_stages(model, family, starts)
+    return registered_stages(model, family, starts)
 
 
 def _open(module: nn.Module) -> bool:

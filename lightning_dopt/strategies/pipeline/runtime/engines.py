@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import nullcontext
 from datetime import timedelta
-from typing import Any, Literal
+from typing import Literal
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.comm import plain, relayed
@@ -20,7 +20,7 @@ from .links import Link
 from .p2p import BOTH
 from .pipeline import Pipeline, first_of
 from .program import Program
-from .runner import Context, Loss
+from .runner import Context, Inputs, Loss
 from .torch_engine import TorchPipeline
 from .torch_schedules import TORCH_SCHEDULES, available
 
@@ -31,7 +31,7 @@ def make_pipeline(
     stages: Sequence[nn.Module],
     program: Program,
     loss: Loss,
-    inputs: Callable[[Any], Tensor] = first_of,
+    inputs: Inputs = first_of,
     activation_link: Link | None = None,
     gradient_link: Link | None = None,
     seed: int = 0,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any, TypeVar
@@ -17,11 +17,13 @@ from lightning_dopt.comm import Ledger
 from lightning_dopt.comm.world import run
 from lightning_dopt.errors import RefusalError
 
+from .calls import Call
 from .checker import Report, check
+from .found_stage import FoundStage
 from .links import Link
 from .p2p import P2P, Comm, LocalP2P, ProcessP2P, run_simulated
 from .program import Program
-from .runner import Context, Loss, Runner, stages_of
+from .runner import Context, Inputs, Loss, Runner, stages_of
 from .stage import Stage
 from .tied import separate, ties
 
@@ -43,7 +45,7 @@ class _Pipeline(ABC):
         stages: Sequence[nn.Module],
         program: Program,
         loss: Loss,
-        inputs: Callable[[Any], Tensor],
+        inputs: Inputs,
         activation_link: Link | None,
         gradient_link: Link | None,
         seed: int,
@@ -78,6 +80,8 @@ class _Pipeline(ABC):
             runner.sums.ties = found
             if isinstance(stages[-1], Stage):
                 runner.finish = stages[-1].finish
+            if isinstance(stages[0], FoundStage) and isinstance(stages[-1], FoundStage):
+                runner.last = stages[-1]
 
     @abstractmethod
     def _held(self, rank: int, stages: Sequence[nn.Module]) -> Mapping[tuple[int, int], nn.Module]:
@@ -115,14 +119,14 @@ class _Pipeline(ABC):
         """
         return self._run([runner.evaluate(batch) for runner in self.runners])
 
-    def forward(self, x: Tensor, to: int | None = None) -> Any:
+    def forward(self, x: Tensor | Call, to: int | None = None) -> Any:
         """Return the output of the whole model for ``x``; collective, as :meth:`step` is.
 
         Runs without gradients and without links; the last stage sends its output uncompressed. Input and output have one row for
         each sample. A model of Hugging Face returns its usual output class.
 
         Args:
-            x: The input, the same on all ranks.
+            x: The input or all arguments, the same on all ranks.
             to: The rank that gets the output, the others get ``None``; by default all ranks get it.
         """
         return self._run([runner.forward(x, to) for runner in self.runners], to or 0)
@@ -204,7 +208,7 @@ class Pipeline(_Pipeline):
         stages: Sequence[nn.Module],
         program: Program,
         loss: Loss,
-        inputs: Callable[[Any], Tensor] = first_of,
+        inputs: Inputs = first_of,
         activation_link: Link | None = None,
         gradient_link: Link | None = None,
         seed: int = 0,
@@ -272,7 +276,7 @@ class SimulatedPipeline(_Pipeline):
         stages: Sequence[nn.Module],
         program: Program,
         loss: Loss,
-        inputs: Callable[[Any], Tensor] = first_of,
+        inputs: Inputs = first_of,
         activation_link: Link | None = None,
         gradient_link: Link | None = None,
         seed: int = 0,

@@ -13,13 +13,13 @@ from torch import Tensor, nn
 from lightning_dopt._utils.patch import ignore, patched
 from lightning_dopt.errors import RefusalError
 
+from .calls import Call, LastOutputs
+
+FOR_MORE = "a pipeline passes more only to blocks in an nn.ModuleList, and needs all arguments in example_input_array"
+
 
 class _ReachedNetwork(BaseException):
     """Stops a step at the call of its network; ``except Exception`` in the step does not catch it."""
-
-    def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        super().__init__()
-        self.given, self.named = args, kwargs
 
 
 class Replay:
@@ -29,7 +29,7 @@ class Replay:
     given output in place of the network's. Both fit the arguments of the same names of a pipeline, so a module written for
     Lightning trains in stages without changes. Its ``log`` and ``log_dict`` do nothing meanwhile, or call ``on_log``.
 
-    The step must call the network exactly once, with one tensor. Its loss must be a mean over samples that depends only on the
+    The step must call the network exactly once. Its loss must be a mean over samples that depends only on the
     batch and the network's output (a penalty on weights would be lost).
 
     Args:
@@ -59,6 +59,8 @@ class Replay:
         """The ``batch_idx`` that the step gets, if it has this argument."""
         self.on_log: Callable[..., None] = ignore
         """Called instead of the module's ``log`` while a loss is computed; by default nothing is logged."""
+        self.result: Callable[[LastOutputs, Call], Any] | None = None
+        """Computes the network's return value, if the last stage leaves that to the call in the step."""
         self._autocast: dict[str, torch.dtype | None] = {}
         """By the type of device, the autocast in which the step has last called the network."""
 
@@ -68,21 +70,30 @@ class Replay:
         Raises:
             ValueError: The step does not call the network, or not with one tensor.
         """
+        call = self.call(batch)
+        if not call.is_one_tensor or call.first is None:
+            raise RefusalError(
+                f"{self._where()}: must call {self._called()} with one tensor and nothing else; {FOR_MORE}"
+            )
+        return call.first
+
+    def call(self, batch: Any) -> Call:
+        """Return all arguments of the network for this batch.
+
+        Raises:
+            ValueError: The step does not call the network.
+        """
 
         def stop(*args: Any, **kwargs: Any) -> Any:
             given = (*args, *kwargs.values())
             self._autocast = {x.device.type: _autocast_of(x.device.type) for x in given if isinstance(x, Tensor)}
-            raise _ReachedNetwork(args, kwargs)
+            raise _ReachedNetwork(Call(args, kwargs))
 
         try:
             with self._network_is(stop), torch.no_grad():
                 self._run(batch)
         except _ReachedNetwork as reached:
-            given = [*reached.given, *reached.named.values()]
-            if len(given) != 1 or not isinstance(given[0], Tensor):
-                text = f"{self._where()}: must call {self._called()} with one tensor and nothing else"
-                raise RefusalError(text) from None
-            return given[0]
+            return reached.args[0]
         raise RefusalError(f"{self._where()}: does not call {self._called()}")
 
     def autocast(self) -> AbstractContextManager[Any]:
@@ -92,7 +103,7 @@ class Replay:
                 return torch.autocast(device, dtype, enabled=dtype is not None)
         return nullcontext()
 
-    def loss(self, output: Tensor, batch: Any) -> Tensor:
+    def loss(self, output: Tensor | LastOutputs, batch: Any) -> Tensor:
         """Return the loss of the step for a given output of the network.
 
         Raises:
@@ -100,9 +111,11 @@ class Replay:
         """
         calls = 0
 
-        def answer(*args: Any, **kwargs: Any) -> Tensor:
+        def answer(*args: Any, **kwargs: Any) -> Any:
             nonlocal calls
             calls += 1
+            if isinstance(output, LastOutputs) and self.result is not None:
+                return self.result(output, Call(args, kwargs))
             return output
 
         with self._network_is(answer, self.on_log):

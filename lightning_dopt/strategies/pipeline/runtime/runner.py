@@ -18,7 +18,9 @@ from lightning_dopt.compress._wire import as_bytes
 from lightning_dopt.errors import RefusalError
 
 from .batches import cut_batch, samples
+from .calls import Call, LastOutputs
 from .checker import Message, message_of
+from .found_stage import FoundStage
 from .handover import take_gradients
 from .links import Clapping, Direct, Link, Memory, MessageInfo, Plain, Spec
 from .messages import DIMENSIONS, DTYPES, KINDS, header_of, read_header, tag
@@ -29,6 +31,7 @@ from .stage import StageWithHead
 from .sums import GradientSums
 
 Loss = Callable[[Tensor, Any], Tensor]
+Inputs = Callable[[Any], Tensor | Call]
 Context = Callable[[], AbstractContextManager[Any]]
 Weigh = Callable[[Loss, Any, int, Sequence[Any], Seeded], Tensor]
 
@@ -47,7 +50,7 @@ class _Pass:
     outputs: dict[tuple[int, int, int], Tensor] = field(default_factory=dict)
     gradients: dict[tuple[int, int, int], Tensor] = field(default_factory=dict)
     losses: dict[int, Tensor] = field(default_factory=dict)
-    results: dict[int, Tensor] = field(default_factory=dict)
+    results: dict[int, Any] = field(default_factory=dict)
     learned: dict[tuple[int, int, str], Spec] = field(default_factory=dict)
     headers: dict[Action, PendingReceive] = field(default_factory=dict)
     payloads: dict[Action, PendingReceive] = field(default_factory=dict)
@@ -74,7 +77,7 @@ class Runner:
         program: Program,
         stages: Mapping[tuple[int, int], nn.Module],
         loss: Loss,
-        inputs: Callable[[Any], Tensor],
+        inputs: Inputs,
         p2p: P2P,
         activation_link: Link | None,
         gradient_link: Link | None,
@@ -92,6 +95,10 @@ class Runner:
         self.sums = GradientSums(program, self.stages, p2p)
         self.finish: Callable[[Tensor], Any] = lambda output: output
         """Converts the output of the last stage to the model's return value."""
+        self.last: FoundStage | None = None
+        """The last stage, if all stages take the arguments of the model."""
+        self.inputs_again: Inputs = inputs
+        """Gives later stages these arguments."""
         self.own_loss: Loss = loss
         """The loss behind an auxiliary head, for stages with losses of their own."""
         self.weigh: Weigh | None = None
@@ -130,20 +137,27 @@ class Runner:
         yield from self._walk(run)
         return (yield from self._end(run))
 
-    def forward(self, x: Tensor, to: int | None = None) -> Comm[Any]:
+    def forward(self, x: Tensor | Call, to: int | None = None) -> Comm[Any]:
         """Run the model on ``x``, without gradients and links. Returns the whole output, on one rank or on all."""
         run = self._begin(x, True, None, False, None)
         yield from self._walk(run)
         pipes = {a.microbatch: a.pipe for actions in self.program.actions for a in actions}
+        device = next(tensors(x)).device
+        columns: list[list[Any]] = [[] for _ in range(1 if self.last is None else len(self.last.family.last))]
         for m in range(len(run.parts)):
             owner = self.program.rank_of(pipes[m], self.program.stages - 1)
-            found = yield from self._output(owner, to, run.results.get(m), m, x.device)
-            if found is not None:
-                run.results[m] = found
+            result = run.results.get(m)
+            mine = iter(result.tensors if isinstance(result, LastOutputs) else [result])
+            for column in columns:
+                column.append((yield from self._output(owner, to, next(mine, None), m, device)))
         self.p2p.finish()
         if to not in (None, self.p2p.rank):
             return None
-        return self.finish(torch.cat([run.results[m] for m in range(len(run.parts))]))
+        outputs = tuple(map(torch.cat, columns))
+        if self.last is None:
+            return self.finish(outputs[0])
+        with torch.no_grad():
+            return self.last.result(LastOutputs(outputs), Call.of(x))
 
     def share(self, owner: int, tensor: Tensor, label: str) -> Comm[Tensor]:
         """Broadcast a tensor from the rank ``owner``; on the others ``tensor`` is a buffer of the same shape and dtype."""
@@ -155,8 +169,12 @@ class Runner:
         return tensor
 
     def _begin(self, batch: Any, fresh: bool, numbers: Tensor | None, train: bool, loss: Loss | None) -> _Pass:
-        count = min(self.program.microbatches, samples(batch))  # a short batch has fewer micro-batches
-        parts, weights = cut_batch(batch, count)
+        if isinstance(batch, Call) and len({len(t) for t in tensors(batch) if t.dim()}) > 1:
+            parts, weights = [batch], [1.0]  # some argument has no row for each sample, such as positions
+        else:
+            # A short batch has fewer micro-batches.
+            parts, weights = cut_batch(batch, min(self.program.microbatches, samples(batch)))
+        count = len(parts)
         ids = cut_batch(numbers, count)[0] if numbers is not None else [None] * count
         infos = [MessageInfo(m, fresh, ids[m], key(self.seed, self.step, m)) for m in range(count)]
         signatures = [repr([tuple(t.shape) for t in tensors(part)]) + str(train) for part in parts]
@@ -245,7 +263,7 @@ class Runner:
         x = self._input(m, run) if stage == 0 else run.inputs.pop(action.cell)
         if stage > 0 and run.train and not self.program.own_losses:
             x = run.inputs[action.cell] = x.requires_grad_()
-        y = self._computed(pipe, stage, m, x)
+        y = self._computed(pipe, stage, m, x, run)
         if stage == last and run.loss is None:
             run.results[m] = y
             return
@@ -260,15 +278,26 @@ class Runner:
         if run.train or (stage < last and not self.program.local(pipe, stage)):
             run.outputs[action.cell] = y
 
-    def _computed(self, pipe: int, stage: int, m: int, x: Tensor) -> Any:
+    def _computed(self, pipe: int, stage: int, m: int, x: Any, run: _Pass) -> Any:
         """The output of a stage."""
-        with self.context(), self.network_context(), _random(self.seed, self.draws, stage, m, x.device):
-            return self.stages[pipe, stage](x)
+        given = [x]
+        if self.last is not None:
+            call = Call.of(self._input(m, run, again=True) if stage else x)
+            given = [x if stage else call.first, call]
+        with self.context(), self.network_context(), _random(self.seed, self.draws, stage, m, given[0].device):
+            return self.stages[pipe, stage](*given)
 
     def _loss_of(self, y: Tensor, m: int, run: _Pass) -> Tensor:
         """The share of a micro-batch in the loss."""
         assert run.loss is not None
-        return self._weighted(run.loss, self.finish(y), m, run)
+        output: Any = y
+        if self.last is None:
+            output = self.finish(y)
+        elif self.weigh is None:  # otherwise the loss does this, so that a mean within the model is weighted too
+            call = Call.of(self._input(m, run, again=True))
+            with self.context():
+                output = self.last.result(output, call)
+        return self._weighted(run.loss, output, m, run)
 
     def _own_loss(self, pipe: int, stage: int, m: int, y: Tensor, run: _Pass) -> Tensor:
         """The loss behind the auxiliary head of a stage, weighted like that of the model."""
@@ -286,12 +315,13 @@ class Runner:
         with self._in_step(run, m):
             return loss(output, run.parts[m]) * run.weights[m]
 
-    def _input(self, m: int, run: _Pass) -> Tensor:
+    def _input(self, m: int, run: _Pass, *, again: bool = False) -> Any:
         """The input of the model."""
         if run.loss is None:
             return run.parts[m]
+        inputs = self.inputs_again if again else self.inputs
         with self._in_step(run, m):
-            return self.inputs(run.parts[m])
+            return inputs(run.parts[m])
 
     @contextmanager
     def _in_step(self, run: _Pass, m: int) -> Iterator[None]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
@@ -21,7 +21,7 @@ from lightning_dopt.errors import RefusalError
 from .p2p import Comm, ProcessP2P
 from .pipeline import Pipeline, first_of
 from .program import Program
-from .runner import Context, Loss, Runner, _Pass
+from .runner import Context, Inputs, Loss, Runner, _Pass
 from .torch_schedules import ONE_STAGE, TORCH_SCHEDULES, torch_program, torch_schedule
 
 KEPT = 4
@@ -56,7 +56,7 @@ class TorchPipeline(Pipeline):
         stages: Sequence[nn.Module],
         program: Program,
         loss: Loss,
-        inputs: Callable[[Any], Tensor] = first_of,
+        inputs: Inputs = first_of,
         seed: int = 0,
         timeout: timedelta = timedelta(minutes=30),
         group: dist.ProcessGroup | None = None,
@@ -94,7 +94,8 @@ class _TorchRunner(Runner):
     def _first_part(self, run: _Pass) -> _Pass:
         """The first micro-batch, as a run that ends with the output of the last stage."""
         first = self.program.rank_of(0, 0) == self.p2p.rank
-        given = [self._input(0, run)] if first else run.parts[:1]
+        needs_input = first or self.last is not None
+        given = [self._input(0, run, again=True)] if needs_input else run.parts[:1]
         return _Pass(given, run.weights[:1], run.infos[:1], run.signatures[:1], False, None)
 
     @contextmanager
@@ -134,8 +135,8 @@ class _Engine:
         made = []
         for _, number in program.held(runner.p2p.rank):
             given, output = seen[number]
-            x = index if number == 0 else torch.empty_like(given).requires_grad_()
-            y = torch.zeros(1) if number == last else torch.empty_like(output).requires_grad_()
+            x = index if number == 0 else given.new_empty(given.shape).requires_grad_()
+            y = torch.zeros(1) if number == last else output.new_empty(output.shape).requires_grad_()
             part = _Part(self, number)
             made.append(PipelineStage(part, number, last + 1, given.device, x, y, group=runner.p2p.group))
         kind = torch_schedule(program.name)
@@ -173,12 +174,12 @@ class _Engine:
         try:
             if number == 0:
                 x = self.runner._input(m, self.run)
-            y = self.runner._computed(0, number, m, x)
+            y = self.runner._computed(0, number, m, x, self.run)
         except BaseException as error:
             self.error = error
             raise
         if number < self.runner.program.stages - 1:
-            out: Tensor = y
+            out: Tensor = y.contiguous()  # torch sends it as it is
             out = out.clone() if out is x or out._is_view() else out  # torch detaches it in place
             return out if out.requires_grad else out.requires_grad_()  # torch needs it for frozen stages, too
         self.output = y  # the loss is computed right after this

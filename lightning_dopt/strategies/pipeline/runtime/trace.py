@@ -22,6 +22,11 @@ from .stage import Unit
 
 METADATA = ("shape", "device", "dtype", "ndim")
 _RANDOM = ("dropout", "rand", "bernoulli", "normal", "multinomial")
+_ADVICE = "keep its blocks in an nn.ModuleList, or train it with strategy='sharded'"
+
+
+class UntraceableError(RefusalError):
+    """A model's forward gives no graph with one input."""
 
 
 class _Tracer(fx.Tracer):
@@ -59,9 +64,8 @@ def trace(model: nn.Module, at: Sequence[str]) -> fx.Graph:
                 graphs.append(_Tracer(opened).trace(model, concrete_args=_defaults(model)))
             except Exception as error:
                 reason = " ".join(str(error).split())
-                raise RefusalError(
-                    f"cut(model={owner}): cannot be traced ({type(error).__name__}: {reason[:200]}); cut only before "
-                    "top-level modules, or register where its blocks are with register_family"
+                raise UntraceableError(
+                    f"cut(model={owner}): cannot be traced ({type(error).__name__}: {reason[:200]}); {_ADVICE}"
                 ) from error
     if str(graphs[0]) != str(graphs[1]):  # a branch on `training` is fixed by the trace
         raise RefusalError(
@@ -71,7 +75,9 @@ def trace(model: nn.Module, at: Sequence[str]) -> fx.Graph:
     _without_defaults(graphs[1])
     inputs = [node.name for node in graphs[1].nodes if node.op == "placeholder"]
     if len(inputs) != 1:
-        raise RefusalError(f"cut(model={owner}): must take one tensor, not {', '.join(inputs) or 'none'}")
+        raise UntraceableError(
+            f"cut(model={owner}): must take one tensor, not {', '.join(inputs) or 'none'}; {_ADVICE}"
+        )
     return graphs[1]
 
 
