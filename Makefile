@@ -108,6 +108,7 @@ lint: $(NEEDS)lint
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
+	PYRIGHT_PYTHON_IGNORE_WARNINGS=1 $(BIN)/pyright --pythonpath $(BIN)/python tests/editor/script.py
 
 bench: $(NEEDS)recipes  ## step times and bytes beside DDP's, also behind 100 and 20 Mbit/s; gossip from 4 to 16 ranks; compressors, PowerSGD, budgets
 	$(BIN)/python -m benchmarks.engine.step_time
@@ -190,16 +191,24 @@ newest:  ## a slice of the suite on the newest versions that pyproject.toml admi
 		tests/contracts/test_optimizers.py "tests/docs/test_shell_blocks.py::test_blocks_run_as_typed[README]"
 
 PROJECTS := neuralforecast scvi-tools scanpy chemprop anomalib "sentence-transformers[train]"
+# RecTools needs NumPy 1, so these get an environment of their own.
+SAVING_PROJECTS := deepforest pina-mathlab rectools torch-uncertainty mlcolvar scikit-learn
 
 # The projects have limits of their own on most packages, so only torch and Lightning keep our versions.
-projects-env:
-	test -x .venv-projects/bin/python || $(PYTHON) -m venv .venv-projects
-	grep -E '^(torch|torchvision|lightning)==' constraints.txt > .venv-projects/constraints.txt
-	$(call install_into,.venv-projects) -c .venv-projects/constraints.txt -e . $(PROJECTS)
+define projects_env
+	test -x $(1)/bin/python || $(PYTHON) -m venv $(1)
+	grep -E '^(torch|torchvision|lightning)==' constraints.txt > $(1)/constraints.txt
+	$(call install_into,$(1)) -c $(1)/constraints.txt -e . $(2)
+endef
 
-projects: projects-env  ## train five public projects with DDP and with one changed line, on two ranks or two hosted machines
-	OMP_NUM_THREADS=1 .venv-projects/bin/python -m recipes.projects
+projects-env:
+	$(call projects_env,.venv-projects,$(PROJECTS))
+	$(call projects_env,.venv-projects/saving,$(SAVING_PROJECTS))
+
+projects: projects-env  ## train ten public projects with DDP and with one changed line, on two ranks or two hosted machines
+	OMP_NUM_THREADS=1 .venv-projects/bin/python -m recipes.projects forecasting single_cell chemistry
 	OMP_NUM_THREADS=1 .venv-projects/bin/python -m recipes.projects.hosted
+	OMP_NUM_THREADS=1 .venv-projects/saving/bin/python -m recipes.projects trees equations recommendations uncertainty collective_variables
 
 PEERS ?= .venv-peers
 

@@ -82,10 +82,14 @@ from lightning_dopt_command import emulated as _emulated
 from lightning_dopt_command.version import __version__ as __version__
 
 # isort: split
+from lightning_dopt import callbacks
+from lightning_dopt import data as data
+from lightning_dopt import hosted as _hosted
+from lightning_dopt import lowrank as lowrank
+from lightning_dopt.comm import hosting as _hosting
 from lightning_dopt.comm import interface as _interface
 from lightning_dopt.comparison import compare
 from lightning_dopt.loops import FabricStrategy, Run, attach, attach_trainer
-from lightning_dopt.processes import hosted_nodes as _hosted_nodes
 from lightning_dopt.processes.rendezvous import checked_start
 from lightning_dopt.strategies import (
     AsyncGossipStrategy,
@@ -118,15 +122,8 @@ from lightning_dopt.strategies import (
     register,
 )
 
-
-def _add_hosted_callbacks(trainer: object) -> None:
-    from lightning_dopt.callbacks import hosted_ranks  # scripts that use no callback of ours start without them
-
-    hosted_ranks.add_callbacks(trainer)
-
-
 register()
-_hosted_nodes.FIT_HOOKS.append(_add_hosted_callbacks)
+_hosting.install(_hosted.Hosted())
 _emulated.forget_interface()
 _interface.choose_from_environment()
 _earlier.apply()
@@ -265,6 +262,7 @@ __all__ = [  # noqa: RUF022
     "Stiefel",
     # Modules
     "bilevel",
+    "callbacks",
     "compress",
     "experts",
     "inference",

@@ -6,7 +6,7 @@ in the other direction, when a command needs torch.
 
 ==================  ==========================================================================
 the entry           ``dispatch``, ``names``, ``version``
-commands            ``hosted/`` (host, join), ``overview/`` (status, stop), ``slow/``, ``listing``, ``recipes``, ``typos``
+commands            ``hosted/`` (host, join), ``overview/`` (status, stop), ``slow/``, ``run``, ``listing``, ``recipes``, ``typos``
 a stored run        ``store/``, ``readings``
 for both packages   ``errors``, ``units``, ``atomic``, ``interfaces``, ``emulated``, ``recipe_imports``
 ==================  ==========================================================================

@@ -13,6 +13,7 @@ from importlib.util import find_spec
 
 from lightning_dopt_command.errors import BadInputError, RefusalError
 from lightning_dopt_command.names import COMMANDS, LIGHTNING
+from lightning_dopt_command.run import main as run_command
 from lightning_dopt_command.system import terminal
 from lightning_dopt_command.version import __version__
 
@@ -25,6 +26,7 @@ train, with Lightning's command line
   dopt recipes run NAME                        a paper's method next to its baselines, as a table
   dopt compare -c FILE.yaml --method A B ...   methods with the same tuning, seeds and budget: a table and figures
   dopt validate | test | predict -c FILE.yaml
+  dopt run -- COMMAND ...                      your own command, which knows the strategies without an import
   dopt workers -n N -- COMMAND ...             N workers of an elastic run, each restarted when it fails
   dopt slow -n 2 --mbit 20 --ms 25 -- COMMAND  any command behind emulated slow links, with the bytes of each node
 
@@ -122,6 +124,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if words and words[0] in _TAKE_INVITATIONS:
             words = arguments = _with_whole_invitation(words)
         text = answer(words)
+        if words[0] == "run":
+            raise SystemExit(run_command(words[1:]))
         if words[0] == "slow":
             from lightning_dopt_command import slow
 

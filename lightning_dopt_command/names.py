@@ -14,6 +14,7 @@ COMMANDS = (
     "report",
     "compare",
     "recipes",
+    "run",
     "slow",
     "export",
     "chat",

@@ -13,6 +13,7 @@ import pytest
 
 import lightning_dopt
 from lightning_dopt._earlier import table
+from lightning_dopt.comm import hosting, plain
 
 PACKAGE = Path(lightning_dopt.__file__).parent
 FOLDERS = """
@@ -28,11 +29,24 @@ comm topology sync flat compress optim outer sync/apply combine sync/transport
 sync/ladder corrections sync/checks sync/two_levels plan sync/elastic_checks plans
 engine engine/simulate engine/forecast sites privacy/audit lowrank pretrained
 lightning data
-checkpoints processes strategies/base strategies/replica strategies/named strategies/machine strategies/restarts
-families strategies/slow_link strategies/link strategies/lockstep export strategies/__init__ loops
-privacy contrib callbacks comparison/spread cli/report_page comparison recipes cli _earlier/removed __init__
+checkpoints processes strategies/base strategies/replica
+strategies/gossip strategies/compression strategies/local_updates strategies/slow_link strategies/link strategies/lockstep
+strategies/machine strategies/restarts
+families export strategies/__init__ loops
+privacy contrib callbacks comparison/spread cli/report_page comparison recipes cli _earlier/removed hosted __init__
 """
 ORDER = LAYERS.split()
+EXTENSIONS = {
+    "hosted runs": """hosted sites strategies/machine strategies/sites strategies/restarts comm/relayed checkpoints/foreign
+        processes/launcher processes/hosted_nodes processes/pauses""",
+    "split models": "strategies/pipeline strategies/sharded strategies/sequence_parallel strategies/local_learning",
+    "tools": "cli comparison export engine/forecast strategies/planned pretrained callbacks tools recipes",
+    "other research": "strategies/asynchronous strategies/elastic strategies/bilevel strategies/zeroth_order privacy contrib",
+    "other loops": "loops",
+    "lists of names": "__init__ strategies/__init__ _earlier/removed",
+}
+"""All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
+CORE_CALLBACKS = {("callbacks", "low_rank"), ("callbacks", "low_rank_checks")}
 _FAMILIES = "asynchronous bilevel elastic local_learning pipeline planned sequence_parallel sharded sites zeroth_order"
 FAMILIES = _FAMILIES.split()
 BETWEEN_FAMILIES = {
@@ -118,7 +132,28 @@ def test_imports_between_families_are_listed() -> None:
     assert {(one, other) for one, other in pairs if one != other} == BETWEEN_FAMILIES
 
 
-def test_the_core_does_not_import_contrib() -> None:
+def is_core(parts: Parts) -> bool:
+    outside = [tuple(path.split("/")) for paths in EXTENSIONS.values() for path in paths.split()]
+    return parts in CORE_CALLBACKS or not any((*parts, "__init__")[: len(path)] == path for path in outside)
+
+
+def test_the_core_imports_no_extension() -> None:
+    assert not [(here, there) for here, there in imports() if is_core(here) and not is_core(there)]
+    hosted = re.compile(r"from lightning_dopt_command(\.| import .*)(hosted|overview|relay|slow|store)\b")
+    files = [PACKAGE.joinpath(*parts).with_suffix(".py") for parts in trees() if is_core(parts)]
+    assert not [file for file in files if hosted.search(file.read_text())]
+
+
+def test_a_launched_process_refuses_to_unpickle_without_the_code_of_hosted_runs(monkeypatch) -> None:
+    monkeypatch.setattr(hosting, "_installed", None)
+    packed = plain.pack([1])
+    assert plain.unpack(packed) == [1]
+    monkeypatch.setenv(hosting.LAUNCHER_FOLDER, "folder")
+    with pytest.raises(ValueError, match="dopt host"):
+        plain.unpack(packed)
+
+
+def test_only_lists_of_names_and_commands_import_contrib() -> None:
     users = {here for here, there in imports() if there[:1] == ("contrib",) and here[0] not in ("contrib", "cli")}
     assert users <= {("__init__",), ("strategies", "__init__"), ("callbacks", "__init__")}
 

@@ -99,6 +99,7 @@ MODULES: dict[str, str | None] = {
     "strategies.async_gossip": "strategies.asynchronous.gossip",
     "strategies.async_local": "strategies.asynchronous.local",
     "strategies.elastic_diloco": "strategies.elastic.diloco",
+    "strategies.named": "strategies",
     "strategies.nodes": "strategies.sharded.nodes",
     "strategies.options": "strategies.base.options",
     "strategies.processes.collectives": "strategies.base.collectives",
@@ -184,6 +185,12 @@ NAMES = [
     ),
     Name(
         "kmeans_routes", ("data", "data.routing"), "_earlier.removed.functions:kmeans_routes", "sklearn.cluster.KMeans"
+    ),
+    Name(
+        "try_layout_of_llama",
+        ("strategies.pipeline.runtime.family_check",),
+        "_earlier.removed.functions:try_layout_of_llama",
+        "cut, which finds the family by itself",
     ),
     Name("shapes_of", ("show",), "_earlier.removed.functions:shapes_of", "the shapes of model.named_parameters()"),
 ]

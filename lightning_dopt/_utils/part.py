@@ -82,16 +82,16 @@ def as_part(
     if make is None and isinstance(value, str):
         raise RefusalError(f"{owner}({option}={value!r}): {did_you_mean(value, makers)}")
     if make is None:
-        name, maker = next((name, maker) for name, maker in makers.items() if not _needed(maker))
+        name, maker = next((name, maker) for name, maker in makers.items() if not needed_arguments(maker))
         raise RefusalError(
             f"{owner}({option}={value!r}): must be a {kind.__name__}, such as {maker.__name__}() or {name!r}"
         )
-    if needed := _needed(make):
+    if needed := needed_arguments(make):
         raise RefusalError(f"{owner}({option}={make.__name__!r}): needs arguments, {make.__name__}({needed[0]}=...)")
     return make()
 
 
-def _needed(make: Callable[..., object]) -> list[str]:
+def needed_arguments(make: Callable[..., object]) -> list[str]:
     """Return the names of the arguments without a default."""
     parameters = inspect.signature(make).parameters.values()
     return [p.name for p in parameters if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]

@@ -26,6 +26,10 @@ _TINY = 1e-12
 class AdaptiveBatch(Callback):
     """Increases ``accumulate_grad_batches`` when the norm test requires a larger batch; never decreases it.
 
+    .. code-block:: python
+
+        Trainer(strategy="adloco", callbacks=[AdaptiveBatch(largest=16)])
+
     At each step with communication, ranks compare their gradients ``g_m`` by sketches of 256
     numbers each. With ``M`` ranks at a batch of ``b`` each, ``b <- max(b, b sum_m |g_m - g|^2 / ((M - 1) M eta^2 |g|^2))``, so that
     the noise of the mean gradient ``g`` stays below ``eta`` times its norm. If only groups of ranks share a model, the largest

@@ -19,6 +19,10 @@ from lightning_dopt.strategies.replica.batch_times import SharedTimes
 class CommHealth(Callback):
     """Finds out what slows the run down: a rank that computes or loads data longer than the others, or a link.
 
+    .. code-block:: python
+
+        Trainer(strategy="gossip", callbacks=[CommHealth(hang_timeout=120)])
+
     Each rank measures how long it computes, loads data and waits, and with gossip how long it waits for each neighbor. Once per
     window, at a step at which all ranks synchronize anyway, they exchange these numbers in one small message, and continue
     without waiting for it.

@@ -17,6 +17,10 @@ from lightning_dopt.strategies.link import link_of
 class CommReport(Callback):
     """Logs the time that training takes, and with a :class:`ReplicaStrategy` the waiting of each rank and the traffic of each link.
 
+    .. code-block:: python
+
+        Trainer(strategy="gossip", callbacks=[CommReport()])
+
     Works with every strategy, also with Lightning's own, so that their runs can be compared by ``dopt report``.
 
     * With training metrics: ``time/elapsed_s``, seconds since training started, also over resumed runs; ``comm/latencies``, how

@@ -23,6 +23,10 @@ from lightning_dopt.privacy.mechanism import Mechanism, Options
 class DifferentialPrivacy(Callback):
     """Makes training differentially private (DP-SGD): what leaves a rank hardly depends on any single sample.
 
+    .. code-block:: python
+
+        Trainer(strategy="slow_link", callbacks=[DifferentialPrivacy(noise_multiplier=1.0, max_epsilon=8.0)])
+
     The gradient of each sample is clipped to the norm ``max_grad_norm``, and Gaussian noise is added to their mean, before the
     strategy or a hook sees a gradient. So this works with the strategy ``"ddp"`` and with every plan that sends gradients or
     parameters: gossip, DiLoCo, compression. Each rank adds the whole noise, from a secret that no file and no other rank gets.

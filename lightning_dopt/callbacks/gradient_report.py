@@ -26,6 +26,10 @@ from lightning_dopt.strategies.replica import ReplicaStrategy
 class GradientReport(Callback):
     """Measures gradients during training, and says afterwards which codec, rank and method suit them.
 
+    .. code-block:: python
+
+        Trainer(strategy="ddp", max_steps=200, callbacks=[GradientReport(every_n_steps=20)])
+
     Works with DDP, one device and every :class:`ReplicaStrategy`. Gradients are measured within backward, before ranks
     average them, as a codec would get them. Training does not change.
 

@@ -17,10 +17,15 @@ from lightning_dopt.privacy.audit.machine import OtherMachine
 from lightning_dopt.strategies.base.copied import copied
 from lightning_dopt.strategies.link import BetweenRanks, LinkRounds, has_other_machines, link_of
 from lightning_dopt.strategies.replica import ReplicaStrategy
+from lightning_dopt.strategies.sites.link import BetweenMachines
 
 
 class LeakageAudit(Callback):
     """Reconstructs training data from the messages of rank 0, as a neighbor could, and logs how well that works.
+
+    .. code-block:: python
+
+        Trainer(strategy="compressed_ddp", callbacks=[LeakageAudit(every_n_steps=100, folder="audit")])
 
     The attack gets the messages of the running plan as receivers decode them: after local steps, codec and error memory. It knows
     the model, the labels and everything that was sent to rank 0. Training does not change, to the last bit; the other ranks wait
@@ -108,7 +113,7 @@ class LeakageAudit(Callback):
         link = _audited(trainer)
         self._next = None
         if link.engine is not None:
-            link.listener()
+            _listener(link)
         with copied("LeakageAudit", trainer, pl_module):
             pass
 
@@ -121,7 +126,7 @@ class LeakageAudit(Callback):
             self._next = link.step + self.every_n_steps
         self._batch = batch
         if self._neighbor is None and link.step + 1 >= self._next:
-            neighbor = link.listener()
+            neighbor = _listener(link)
             self._neighbor = neighbor if neighbor.attach() else None
         if self._neighbor is None:
             self._prior.add(batch)
@@ -174,3 +179,10 @@ def _audited(trainer: Any) -> LinkRounds:
     link = link_of(trainer)
     assert link is not None
     return link
+
+
+def _listener(link: LinkRounds) -> Neighbor | OtherMachine:
+    if isinstance(link, BetweenMachines):
+        return link.listener()
+    assert link.engine is not None
+    return Neighbor(link.engine)

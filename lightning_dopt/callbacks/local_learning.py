@@ -43,6 +43,10 @@ KEY = "lightning_dopt_local_learning"
 class LocalLearning(Callback):
     """Cuts the network of a module into blocks that each learn from a loss of their own.
 
+    .. code-block:: python
+
+        Trainer(callbacks=[LocalLearning("auglocal", cuts=4)])
+
     Nothing travels back through a cut, so only the activations of one block are in memory. The module needs no changes: its
     ``training_step`` is also run with the output of each auxiliary head in place of the network's, without logging. The heads
     are trained by the module's optimizer, and synchronized like its other parameters. After ``fit`` they are gone. A checkpoint is

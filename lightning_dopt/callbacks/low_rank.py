@@ -16,10 +16,9 @@ from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt._utils.patch import patch
 from lightning_dopt.callbacks import low_rank_checks
-from lightning_dopt.checkpoints.format import FORMAT
+from lightning_dopt.checkpoints.format import EXPORT_KEY, FORMAT
 from lightning_dopt.comm import plain
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.export import KEY, low_rank
 from lightning_dopt.lightning import (
     Callback,
     LightningModule,
@@ -29,7 +28,7 @@ from lightning_dopt.lightning import (
     rank_zero_info,
     rank_zero_warn,
 )
-from lightning_dopt.lowrank import factor_rates, notes, report
+from lightning_dopt.lowrank import factor_rates, in_checkpoints, notes, report
 from lightning_dopt.lowrank.choice import DEFAULT_BLOCKS
 from lightning_dopt.lowrank.convert import Conversion, check_init, conversions, convert_as
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
@@ -59,13 +58,13 @@ class LowRank(Callback):
     ``lowrank/max_beta``. With ReLoRA this callback does the restarts, and with Grass it selects the rows.
 
     Args:
-        rank: See :func:`lightning_dopt.lowrank.convert`, as for all arguments.
-        method: See there.
-        blocks: See there; the name of a stack in the LightningModule, to convert only that.
-        targets: See there.
-        budget: See there.
-        profile: See there.
-        init: See there.
+        rank: One rank for all layers, or a share of each layer's smaller side. :func:`lightning_dopt.lowrank.convert` has more.
+        method: ``"crnet"``, ``"factored"``, ``"cola"``, ``"sltrain"``, ``"lora"``, ``"relora"``, ``"grass"``, or a ``Method``.
+        blocks: The name of a list of blocks in the module, to convert only that. Without a list of the default name, all are.
+        targets: Names of layers within a block, or patterns such as ``"self_attn.*_proj"``; ``None`` means all.
+        budget: Instead of ``rank``: the number of parameters, or below 1 their share of those of the dense model.
+        profile: How ``budget`` is spread: ``"uniform"``, or ``"middle"`` for larger ranks in the middle blocks.
+        init: ``"random"`` starts from scratch, and ``"svd"`` from the best approximation of each pretrained weight.
         factor_lr: The learning rate of the factors, as a share of that of their group in the optimizer. Unless it is 1, they get
             groups of their own, after all others.
 
@@ -247,7 +246,7 @@ class LowRank(Callback):
         """See ``Callback``."""
         self._restarted = migrated("low-rank", state_dict)["restarted"]
         # The weights may have brought the layers of an earlier release.
-        self._conversions = low_rank.conversions_in({"callbacks": {"": state_dict}}, None)
+        self._conversions = in_checkpoints.conversions_in({"callbacks": {"": state_dict}}, None)
         saved = state_dict.get("factor_lr", 1.0)
         # The groups of the optimizer must be those of the checkpoint.
         if (saved == 1.0) != (self.factor_lr == 1.0):
@@ -263,12 +262,12 @@ class LowRank(Callback):
         Raises:
             ValueError: a run of ReLoRA or Grass would continue without the callback, which does a part of their steps.
         """
-        saved = low_rank.conversions_in(checkpoint, checkpoint.get(KEY))
+        saved = in_checkpoints.conversions_in(checkpoint, checkpoint.get(EXPORT_KEY))
         if _fits_without_callback(module):
             for name in {each["method"]["name"] for each in saved} & {"ReLoRA", "Grass"}:
                 raise RefusalError(f"the checkpoint was trained with {name}; add the callback LowRank to continue it")
         convert_as(module, saved)
-        state = low_rank.callback_state(checkpoint)
+        state = in_checkpoints.callback_state(checkpoint)
         if state and not hasattr(module, _MARK):
             setattr(module, _MARK, state["options"])
 
@@ -288,7 +287,7 @@ class LowRank(Callback):
         """
         with plain.allowed():
             checkpoint = torch.load(path, map_location="cpu", weights_only=True)
-        if not low_rank.conversions_in(checkpoint, checkpoint.get(KEY)):
+        if not in_checkpoints.conversions_in(checkpoint, checkpoint.get(EXPORT_KEY)):
             others = list(checkpoint.get("callbacks", {}))
             raise RefusalError(
                 f"LowRank.load(path={str(path)!r}): was saved without this callback; its callbacks are {others}"
@@ -327,7 +326,7 @@ def _save_with_notes(
     trainer = strategy.lightning_module.trainer
     saved = _conversions_of(trainer)
     if saved and "callbacks" not in checkpoint:
-        checkpoint[KEY] = {**checkpoint.get(KEY, {}), "low_rank": saved}
+        checkpoint[EXPORT_KEY] = {**checkpoint.get(EXPORT_KEY, {}), "low_rank": saved}
     # Loaders of shards compare the names in their own ways.
     if saved and not (isinstance(strategy, WholeModel | ModelParallelStrategy) or _has_flat_shards(trainer)):
         checkpoint.get("state_dict", {})[joined(saved[0]["blocks"], notes.ADVICE)] = torch.zeros(0, dtype=torch.uint8)

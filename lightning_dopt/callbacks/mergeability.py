@@ -13,6 +13,10 @@ from lightning_dopt.strategies.replica import ReplicaStrategy
 class Mergeability(Callback):
     """Measures a metric at every validation, for each replica's own weights and for the average of all replicas.
 
+    .. code-block:: python
+
+        Trainer(strategy="lo_fi", callbacks=[Mergeability("val_loss")])
+
     Logs ``merge/local/<metric>``, the mean over ranks of the metric for their own weights, ``merge/merged/<metric>``, the metric
     for the average, and ``merge/gain/<metric>``, local minus merged. Training does not change: weights, buffers, random states
     and metric objects of the module are restored. Costs two more passes over the validation data (or ``batches`` of it).

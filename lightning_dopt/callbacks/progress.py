@@ -87,6 +87,10 @@ class _Shown:
 class Progress(ProgressBar):
     """Shows the step of all steps, the loss, the speed, the time left, the bytes sent and the share of waiting for the link.
 
+    .. code-block:: python
+
+        Trainer(strategy="slow_link", callbacks=[Progress()])
+
     In a terminal this is a bar of one line. Elsewhere it is a line after the first step, and then one every ``every`` seconds,
     also while a step, a validation or the start takes longer than that. ``dopt fit`` uses it unless another bar is given.
 

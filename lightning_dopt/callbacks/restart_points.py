@@ -27,6 +27,10 @@ from lightning_dopt.strategies.replica import ReplicaStrategy
 class RestartPoints(ModelCheckpoint):
     """Saves all replicas after a round, each rank by itself and in the background, so that a killed run can continue from there.
 
+    .. code-block:: python
+
+        Trainer(strategy="diloco", callbacks=[RestartPoints("restarts", every_n_rounds=2)])
+
     Use it with ``trainer.fit(..., ckpt_path="last")`` and a launcher that restarts all ranks when one fails, such as
     ``torchrun --max-restarts``. The run then continues, with bitwise equal results, from the last round that all ranks have
     written. A finished round is lost only if the failure happens while it is being written. Ranks do not wait for each other.

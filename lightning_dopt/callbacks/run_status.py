@@ -35,6 +35,10 @@ _UPDATE_SECONDS = 1.0
 class RunStatus(Callback):
     """Writes ``readings.jsonl`` into the logger's folder, which ``dopt status`` and ``dopt watch`` read.
 
+    .. code-block:: python
+
+        Trainer(strategy="gossip", callbacks=[RunStatus()])
+
     The first rank of each machine reports its speed, losses, waiting time and bytes every five seconds. A thread passes them
     to rank 0, so that no step waits for them. This works with every strategy, and needs a logger with a local folder.
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from lightning_dopt.checkpoints import foreign, last, whole_files
+from lightning_dopt.checkpoints import last, whole_files
 from lightning_dopt.checkpoints.disks import Disks
 from lightning_dopt.checkpoints.rank_store import RankStore
+from lightning_dopt.comm import hosting
 from lightning_dopt.lightning import TrainerFn
 
 
@@ -54,7 +55,7 @@ class CheckpointChoice:
         path = last.agree(disks, store.paths, path, trainer, wanted == "last")
         if offer is not None:
             path = offer(trainer, wanted, path)
-        foreign.refuse_path(path)
+        hosting.current().refuse_path(path)
         store.all_load = bool(path)
         return path
 

@@ -11,9 +11,8 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import fsspec
 import torch
 
-from lightning_dopt.checkpoints import foreign
 from lightning_dopt.checkpoints.errors import refusing_os_errors
-from lightning_dopt.comm import plain, relayed
+from lightning_dopt.comm import hosting, plain
 from lightning_dopt.errors import RefusalError, as_refusal
 from lightning_dopt.files.text import first_line
 
@@ -140,7 +139,7 @@ class Disks:
                 if their_node == node:
                     paths |= {name: their_paths[name] for name in lacking if name in their_paths}
             for path in paths.values():
-                foreign.refuse_path(path)
+                hosting.current().refuse_path(path)
             # The agreement also keeps the folder until all ranks of this node have read from it.
             return self.agreed(what, lambda: use(paths), RefusalError)
 
@@ -180,7 +179,8 @@ def _transfer(routes: list[_FileRoute], rank: int, have: Mapping[str, str], fold
 
 def _send(path: str, target: int) -> None:
     try:
-        parts = foreign.contents(path, _PART) if relayed.is_active() else _bytes_of(path)
+        relay = hosting.current().relay
+        parts = relay.read_checkpoint(path, _PART) if relay else _bytes_of(path)
         for part in parts:
             plain.send(part, target)
     finally:
@@ -195,8 +195,8 @@ def _bytes_of(path: str) -> Iterator[torch.Tensor]:
 
 def _receive(path: str, source: int) -> None:
     parts = _parts_from(source)
-    if relayed.is_active():
-        foreign.write(parts, path)
+    if relay := hosting.current().relay:
+        relay.write_checkpoint(parts, path)
         return
     try:
         with open(path, "wb") as file:

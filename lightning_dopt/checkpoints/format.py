@@ -14,6 +14,8 @@ from typing import Any
 from lightning_dopt._utils.identity import identity
 from lightning_dopt.errors import RefusalError
 
+EXPORT_KEY = "lightning_dopt.export"
+"""The entry of a checkpoint that describes its model for ``dopt export``."""
 FORMAT = 5
 
 State = dict[str, Any]

@@ -7,11 +7,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from lightning_dopt.checkpoints import foreign, references, replica_files, whole_files
+from lightning_dopt.checkpoints import references, replica_files, whole_files
 from lightning_dopt.checkpoints.copies import release_freed_memory
 from lightning_dopt.checkpoints.disks import Disks, Ranks
 from lightning_dopt.checkpoints.errors import refusing_os_errors
 from lightning_dopt.checkpoints.own_paths import OwnPaths
+from lightning_dopt.comm import hosting
 from lightning_dopt.errors import RefusalError, as_refusal
 from lightning_dopt.files.text import first_line
 from lightning_dopt.lightning import CheckpointIO, rank_zero_info
@@ -425,7 +426,7 @@ def _try_to_read(path: Any, read: Read, disks: Disks) -> tuple[State | None, str
 
 @refusing_os_errors()
 def _read_or_refuse(path: Any, read: Read, disks: Disks) -> State:
-    foreign.refuse_path(path)
+    hosting.current().refuse_path(path)
     try:
         with replica_files.local(path) as place:
             return read(place)

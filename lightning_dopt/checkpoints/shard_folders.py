@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 import torch
 from fsspec.core import url_to_fs
 
-from lightning_dopt.checkpoints import addresses, foreign, whole_files
+from lightning_dopt.checkpoints import addresses, whole_files
 from lightning_dopt.checkpoints.disks import Disks
 from lightning_dopt.checkpoints.errors import refusing_os_errors
-from lightning_dopt.comm import relayed
+from lightning_dopt.comm import hosting
 from lightning_dopt.errors import RefusalError, as_refusal
 from lightning_dopt_command.system import held
 from lightning_dopt_command.system.files import to_disk
@@ -163,7 +163,7 @@ def remove_own(path: str, rank: int) -> None:
 @contextmanager
 def on_this_disk(disks: Disks, path: Any, leader: bool) -> Iterator[str]:
     """Within the block, the local path of a checkpoint, which may not exist. Each node downloads an address once. Collective."""
-    foreign.refuse_path(path)
+    hosting.current().refuse_path(path)
     if whole_files.is_local(path):
         yield os.path.expanduser(whole_files.latest(path))
         return
@@ -250,7 +250,7 @@ def load(
             have[META] = path
         return disks.with_files(what, have, [META], lambda paths: read(paths[META]))
 
-    if relayed.is_active():
+    if hosting.current().relay:
         raise RefusalError(
             f"{what}: under `dopt host` and `dopt join` no machine loads the shards of another; "
             "use a checkpoint of ShardedStrategy(save_distributed_checkpoint=False)"

@@ -70,15 +70,15 @@ def components() -> dict[str, dict[str, type]]:
 def text() -> str:
     """Return the output of ``dopt list --all``."""
     lines = [
-        "methods: `dopt describe NAME` explains one, ReplicaStrategy(plan=NAME) trains with it,",
-        "         and methods with a * are also strategies: Trainer(strategy=NAME)",
+        "methods: `dopt describe NAME` explains one, ReplicaStrategy(plans.NAME(...)) trains with it,",
+        "         and methods with a * need no argument: Trainer(strategy=NAME)",
     ]
     family = ""
     for method in methods().values():
         if method.family != family:
             family = method.family
             lines += ["", family]
-        lines += _entry(method.name + "*" * (method.name in strategies.NAMES), method.title, 22)
+        lines += _entry(method.name + "*" * (method.name in strategies.METHODS), method.title, 22)
         lines += _entry("", method.papers, 22)
     lines += ["", "strategies without a plan"]
     for name, title in strategies.WITHOUT_PLAN.items():

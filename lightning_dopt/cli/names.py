@@ -145,7 +145,11 @@ def _known(key: str) -> Mapping[str, Callable[..., Any]]:
 
 def _strategies() -> dict[str, Callable[..., Any]]:
     """Strategies registered with ``Trainer`` by name, with their arguments, and those of this package by class name."""
-    named = {name: partial(entry["strategy"], **entry["init_params"]) for name, entry in StrategyRegistry.items()}
+    named = {
+        name: partial(entry["strategy"], **entry["init_params"])
+        for name, entry in StrategyRegistry.items()
+        if entry["init_params"].get("plan") != name
+    }  # for these, options go to the method
     return named | {
         name: partial(getattr(strategies, name)) for name in strategies.__all__ if name.endswith("Strategy")
     }

@@ -47,7 +47,7 @@ def _short_name(strategy: Any) -> str:
         return plan.rpartition(".")[2]
     kind = strategy.class_path.rpartition(".")[2]
     for name, entry in StrategyRegistry.items():
-        if getattr(entry["strategy"], "__name__", "") == kind:
+        if getattr(entry["strategy"], "__name__", "") == kind and "plan" not in entry["init_params"]:
             return name
     return kind
 

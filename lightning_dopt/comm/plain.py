@@ -20,9 +20,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_dopt.comm import outside, relayed
+from lightning_dopt.comm import hosting, outside
 from lightning_dopt.comm.groups import device_of
-from lightning_dopt.comm.relayed import encoding
 
 T = TypeVar("T")
 
@@ -75,8 +74,8 @@ def pack(value: Any) -> Tensor:
     Raises:
         TypeError: the value is not plain data.
     """
-    if relayed.is_active():
-        return encoding.to_tensor(value)
+    if relay := hosting.current().relay:
+        return relay.pack(value)
     file = io.BytesIO()
     try:
         torch.save(value, file)
@@ -97,8 +96,8 @@ def unpack(data: Tensor) -> Any:
     Raises:
         TypeError: the value is not plain data.
     """
-    if relayed.is_active():
-        return encoding.from_tensor(data)
+    if relay := hosting.current().relay:
+        return relay.unpack(data)
     try:
         with allowed():
             return torch.load(io.BytesIO(data.numpy().tobytes()), map_location="cpu", weights_only=True)

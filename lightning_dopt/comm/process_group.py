@@ -14,7 +14,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_dopt._utils.profiling import phase
-from lightning_dopt.comm import groups, relayed, single
+from lightning_dopt.comm import groups, hosting, single
 from lightning_dopt.comm.contributors import Contributors, PartialGather, PartialReduce, Unclaimed
 from lightning_dopt.comm.host import host_buffer, on_host, to_host
 from lightning_dopt.comm.leave_out import bytes_sent, make_leave_out
@@ -159,7 +159,7 @@ class ProcessGroupWorld(PointToPoint):
                 "ProcessGroupWorld: sites need all processes and on_lost_peer='end' without patience; use topology=Complete()"
             )
         # Among relayed ranks, each group gets the backend that suits the machines of its ranks.
-        backend: str | None = None if relayed.is_active() else dist.get_backend(self.group)
+        backend: str | None = None if hosting.current().relay else dist.get_backend(self.group)
         are_sites = all(len(row) > 1 and row[-1] - row[0] == len(row) - 1 for row in rows)
         if are_sites and self.site_backend is not None:
             backend = self.site_backend

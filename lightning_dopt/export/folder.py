@@ -15,9 +15,10 @@ from torch import nn
 from lightning_dopt.checkpoints import addresses, shard_folders
 from lightning_dopt.checkpoints.rank_files import UNFINISHED
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.export import adapters, card, formats, low_rank
+from lightning_dopt.export import adapters, card, formats
 from lightning_dopt.export.mean_model import mean_checkpoint
 from lightning_dopt.export.run_losses import last_losses
+from lightning_dopt.lowrank import in_checkpoints
 from lightning_dopt.lowrank.notes import without_advice
 from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.sites.model import may_be_run, read_model
@@ -96,7 +97,7 @@ def export_checkpoint(
             warnings.warn(f"{checkpoint} has no averaged weights, so the last trained ones are exported", stacklevel=2)
             saved["state_dict"] = saved["current_model_state"]
         about = saved.get(formats.KEY) or {}
-        if converted := low_rank.conversions_in(saved, about):
+        if converted := in_checkpoints.conversions_in(saved, about):
             saved[formats.KEY] = {**about, "low_rank": converted}
             saved["state_dict"] = without_advice(saved["state_dict"])
         if merge:

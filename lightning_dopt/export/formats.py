@@ -12,14 +12,15 @@ from torch import Tensor
 
 from lightning_dopt import lowrank
 from lightning_dopt._utils.products import matmul
+from lightning_dopt.checkpoints.format import EXPORT_KEY
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.export import adapters, low_rank
+from lightning_dopt.export import adapters
 from lightning_dopt.export.causal_lm import ADAPTER, unzip
-from lightning_dopt.lowrank import notes
+from lightning_dopt.lowrank import in_checkpoints, notes
 from lightning_dopt.lowrank.convert import Conversion, convert_as
 from lightning_dopt.pretrained.causal_lm import bars_on_terminals_only
 
-KEY = "lightning_dopt.export"
+KEY = EXPORT_KEY
 """Entry of a checkpoint that describes its model: ``kind``, ``prefix``, and what the writer of this kind needs."""
 
 State = dict[str, Any]
@@ -69,8 +70,8 @@ def _transformers(state: State, about: Mapping[str, Any], folder: Path) -> str:
         raise RefusalError(f"transformers {transformers.__version__} has no model {about['class']}: update it")
     if "lora" in about:
         state = _merged(state, **about["lora"])
-    converted = low_rank.of_network(about)
-    if converted and low_rank.can_merge(converted):
+    converted = in_checkpoints.of_network(about)
+    if converted and in_checkpoints.can_merge(converted):
         with torch.device("meta"):
             skeleton = kind(config)
         state = lowrank.merge(_assign(skeleton, state, converted)).state_dict()
@@ -157,7 +158,7 @@ def _timm(state: State, about: Mapping[str, Any], folder: Path) -> str:
     name = about["name"].partition(".")[0] if ":" not in about["name"] else about["pretrained_cfg"]["architecture"]
     with torch.device("meta"):
         model = timm.create_model(name, num_classes=about["num_classes"], **arguments)
-    converted = low_rank.of_network(about)
+    converted = in_checkpoints.of_network(about)
     _assign(model, state, converted)
     sources = ("url", "file", "state_dict", "hf_hub_id", "hf_hub_filename", "source", "architecture", "custom_load")
     of_old_labels = ("label_offset", "label_names", "label_descriptions")
@@ -173,7 +174,7 @@ def _timm(state: State, about: Mapping[str, Any], folder: Path) -> str:
         **({"bits": about["bits"]} if "bits" in about else {}),  # timm refuses other keys in pretrained_cfg
     }
     (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
-    if not low_rank.can_merge(converted):
+    if not in_checkpoints.can_merge(converted):
         return _with_factors(state, converted, folder)
     if converted:
         state = lowrank.merge(model).state_dict()

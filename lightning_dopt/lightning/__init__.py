@@ -50,34 +50,61 @@ else:
     from pytorch_lightning.utilities.model_helpers import is_overridden
 
 VERSION: str = pytorch.__version__
-Callback = pytorch.Callback
-LightningDataModule = pytorch.LightningDataModule
-LightningModule = pytorch.LightningModule
-Trainer = pytorch.Trainer
-Accelerator = pytorch.accelerators.Accelerator
-ModelCheckpoint = pytorch.callbacks.ModelCheckpoint
-OnExceptionCheckpoint = pytorch.callbacks.OnExceptionCheckpoint
-EarlyStopping = pytorch.callbacks.EarlyStopping
-ProgressBar = pytorch.callbacks.ProgressBar
-Timer = pytorch.callbacks.Timer
-AsyncCheckpointIO = pytorch.plugins.AsyncCheckpointIO
-CheckpointIO = pytorch.plugins.CheckpointIO
-TorchCheckpointIO = pytorch.plugins.TorchCheckpointIO
-ClusterEnvironment = pytorch.plugins.ClusterEnvironment
-Precision = pytorch.plugins.Precision
-DummyLogger = pytorch.loggers.logger.DummyLogger
-DDPStrategy = pytorch.strategies.DDPStrategy
-ModelParallelStrategy = pytorch.strategies.ModelParallelStrategy
-ParallelStrategy = pytorch.strategies.ParallelStrategy
-SingleDeviceStrategy = pytorch.strategies.SingleDeviceStrategy
-StrategyRegistry = pytorch.strategies.StrategyRegistry
-MisconfigurationException = pytorch.utilities.exceptions.MisconfigurationException
-TrainerFn = pytorch.trainer.states.TrainerFn
-TrainerStatus = pytorch.trainer.states.TrainerStatus
-move_data_to_device = fabric.utilities.move_data_to_device
-rank_zero_info = pytorch.utilities.rank_zero_info
-rank_zero_warn = pytorch.utilities.rank_zero_warn
-sized_len = fabric.utilities.data.sized_len
+
+# An editor follows imports, but not the attributes of a package.
+if TYPE_CHECKING:
+    from lightning.fabric.utilities import move_data_to_device
+    from lightning.fabric.utilities.data import sized_len
+    from lightning.pytorch import Callback, LightningDataModule, LightningModule, Trainer
+    from lightning.pytorch.accelerators import Accelerator
+    from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, OnExceptionCheckpoint, ProgressBar, Timer
+    from lightning.pytorch.loggers.logger import DummyLogger
+    from lightning.pytorch.plugins import (
+        AsyncCheckpointIO,
+        CheckpointIO,
+        ClusterEnvironment,
+        Precision,
+        TorchCheckpointIO,
+    )
+    from lightning.pytorch.strategies import (
+        DDPStrategy,
+        ModelParallelStrategy,
+        ParallelStrategy,
+        SingleDeviceStrategy,
+        StrategyRegistry,
+    )
+    from lightning.pytorch.trainer.states import TrainerFn, TrainerStatus
+    from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
+    from lightning.pytorch.utilities.exceptions import MisconfigurationException
+else:
+    Callback = pytorch.Callback
+    LightningDataModule = pytorch.LightningDataModule
+    LightningModule = pytorch.LightningModule
+    Trainer = pytorch.Trainer
+    Accelerator = pytorch.accelerators.Accelerator
+    ModelCheckpoint = pytorch.callbacks.ModelCheckpoint
+    OnExceptionCheckpoint = pytorch.callbacks.OnExceptionCheckpoint
+    EarlyStopping = pytorch.callbacks.EarlyStopping
+    ProgressBar = pytorch.callbacks.ProgressBar
+    Timer = pytorch.callbacks.Timer
+    AsyncCheckpointIO = pytorch.plugins.AsyncCheckpointIO
+    CheckpointIO = pytorch.plugins.CheckpointIO
+    TorchCheckpointIO = pytorch.plugins.TorchCheckpointIO
+    ClusterEnvironment = pytorch.plugins.ClusterEnvironment
+    Precision = pytorch.plugins.Precision
+    DummyLogger = pytorch.loggers.logger.DummyLogger
+    DDPStrategy = pytorch.strategies.DDPStrategy
+    ModelParallelStrategy = pytorch.strategies.ModelParallelStrategy
+    ParallelStrategy = pytorch.strategies.ParallelStrategy
+    SingleDeviceStrategy = pytorch.strategies.SingleDeviceStrategy
+    StrategyRegistry = pytorch.strategies.StrategyRegistry
+    MisconfigurationException = pytorch.utilities.exceptions.MisconfigurationException
+    TrainerFn = pytorch.trainer.states.TrainerFn
+    TrainerStatus = pytorch.trainer.states.TrainerStatus
+    move_data_to_device = fabric.utilities.move_data_to_device
+    rank_zero_info = pytorch.utilities.rank_zero_info
+    rank_zero_warn = pytorch.utilities.rank_zero_warn
+    sized_len = fabric.utilities.data.sized_len
 
 __all__ = [
     "PACKAGE",

@@ -312,6 +312,19 @@ def let_take_mps(kind: type) -> None:
     connector_class._check_config_and_set_final_flags = check_flags
 
 
+def before_choice_of_strategy(connectors: Any, call: Callable[[object], None]) -> None:
+    """Let ``call`` see the argument ``strategy`` of each Trainer, before the given module of Lightning refuses it as unknown."""
+    connector_class = connectors._AcceleratorConnector
+    check = connector_class._check_config_and_set_final_flags
+
+    @functools.wraps(check)
+    def check_flags(connector: Any, strategy: Any, *args: Any, **kwargs: Any) -> None:
+        call(strategy)
+        check(connector, strategy, *args, **kwargs)
+
+    connector_class._check_config_and_set_final_flags = check_flags
+
+
 def datamodule_of(module: Any) -> Any:
     """Return the data module of a module's Trainer, if there are both; the property ``trainer`` raises otherwise."""
     return getattr(getattr(module, "_trainer", None), "datamodule", None)

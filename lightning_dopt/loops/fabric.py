@@ -27,8 +27,8 @@ from lightning_dopt.loops.site import SiteRun
 from lightning_dopt.loops.startup import is_relayed, is_site
 from lightning_dopt.plan import Plan
 from lightning_dopt.processes import devices, hosted_nodes, rendezvous
-from lightning_dopt.strategies import NAMES
-from lightning_dopt.strategies.base import checks, machines, start
+from lightning_dopt.strategies import METHODS
+from lightning_dopt.strategies.base import checks, ddp_options, machines, start
 from lightning_dopt.strategies.base.optimizers import parameters_of
 from lightning_dopt.strategies.machine.loaders import SiteLoaders
 
@@ -49,7 +49,8 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
         self.plan = plan
         run_options = ("evaluate", "offload", "within", "url", "site_options")
         self._options = {name: options.pop(name) for name in run_options if name in options}
-        super().__init__(**options)
+        of_fabric = ("process_group_backend", "start_method")
+        super().__init__(**ddp_options.translated(type(self).__name__, of_fabric, options))
         _private.let_take_mps(FabricStrategy)
         if self._ddp_kwargs:
             raise TypeError(
@@ -228,5 +229,5 @@ def _version(gradient: Tensor | None) -> int:
     return gradient._version
 
 
-for _name in NAMES:
+for _name in METHODS:
     fabric.strategies.STRATEGY_REGISTRY.register(_name, FabricStrategy, override=True, plan=_name)

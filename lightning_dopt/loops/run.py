@@ -16,7 +16,7 @@ from typing import Any, ClassVar, Literal, NoReturn
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from typing_extensions import override
+from typing_extensions import Self, override
 
 from lightning_dopt import plans
 from lightning_dopt._utils.checks import check_choice, check_duration, check_int
@@ -79,12 +79,12 @@ class Run(RunState):
     _started = False
     _gain: Gain | None = None
     _in_with_block = False
-    _site_class: ClassVar[type[Run]]
+    _site_class: ClassVar[type[Any]]
     """The subclass for hosted runs and buckets, which ``site.py`` sets."""
-    _relayed_class: ClassVar[type[Run]]
+    _relayed_class: ClassVar[type[Any]]
     """The subclass for fixed ranks in a hosted run, which ``relayed.py`` sets."""
 
-    def __new__(cls, *args: Any, **options: Any) -> Any:
+    def __new__(cls, *args: Any, **options: Any) -> Self:
         """Create a :class:`SiteRun` under ``dopt host`` and ``dopt join``, and for an address."""
         plan = args[2] if len(args) > 2 else options.get("plan")
         if not cls.at_site and startup.is_relayed(plan, options.get("url")):

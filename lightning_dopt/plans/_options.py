@@ -28,6 +28,8 @@ def method_options(method: Callable[P, R]) -> Callable[P, R]:
 
     ``TopK(ratio=2): must be ...`` becomes ``dgc(ratio=2): must be ...``. The option is found by name and value, or else by
     value alone if exactly one option with that value was set by the user. If neither works, the error is left unchanged.
+
+    The method itself never gets a name. Where that matters to a type checker, it says so with an ``assert``.
     """
     signature = inspect.signature(method)
     defaults = {name: parameter.default for name, parameter in signature.parameters.items()}

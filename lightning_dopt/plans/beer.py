@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import TopK
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import Difference
@@ -14,7 +15,7 @@ from lightning_dopt.topology.base import Topology
 
 
 @method_options
-def beer(topology: Topology | None = None, codec: Compressor | None = None, gamma: float = 0.2) -> Plan:
+def beer(topology: OrName[Topology] | None = None, codec: OrName[Compressor] | None = None, gamma: float = 0.2) -> Plan:
     """BEER: gradient tracking in which parameters and trackers are both sent as compressed differences.
 
     Use it for gossip with strong compression on heterogeneous data: with full gradients it reaches the optimum at a constant
@@ -35,6 +36,7 @@ def beer(topology: Topology | None = None, codec: Compressor | None = None, gamm
     Source: Zhao et al., "BEER: Fast O(1/T) Rate for Decentralized Nonconvex Optimization with Communication Compression",
     arXiv 2201.13320.
     """
+    assert not isinstance(codec, str)
     topology = topology or Ring()
     differences = Difference(codec or TopK(0.1), gamma)
     trackers = Sync(what="gradients", codec=differences, topology=topology)

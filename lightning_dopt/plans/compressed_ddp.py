@@ -1,5 +1,6 @@
 """Data parallel training (DDP) with compressed gradients."""
 
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import Int8
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.memory import ErrorFeedback
@@ -8,7 +9,7 @@ from lightning_dopt.plans._options import method_options
 
 
 @method_options
-def compressed_ddp(codec: Codec | None = None) -> Plan:
+def compressed_ddp(codec: OrName[Codec] | None = None) -> Plan:
     """Average compressed gradients in every step, as DDP does with full gradients; replicas stay equal.
 
     Use it where DDP works but the network limits the speed.

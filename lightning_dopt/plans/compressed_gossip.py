@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import TopK
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import DeepSqueeze, Difference, MoniQua
@@ -13,7 +14,9 @@ from lightning_dopt.topology.base import Topology
 
 
 @method_options
-def choco_sgd(topology: Topology | None = None, codec: Compressor | None = None, gamma: float = 0.2) -> Plan:
+def choco_sgd(
+    topology: OrName[Topology] | None = None, codec: OrName[Compressor] | None = None, gamma: float = 0.2
+) -> Plan:
     """CHOCO-SGD: gossip that sends compressed differences to public copies of the weights.
 
     The default choice for compressed gossip. It works with any compressor and preserves the mean over the ranks. On a fixed
@@ -29,11 +32,14 @@ def choco_sgd(topology: Topology | None = None, codec: Compressor | None = None,
 
     Source: Koloskova, Stich, Jaggi, arXiv 1902.00340; Koloskova et al., arXiv 1907.09356.
     """
+    assert not isinstance(codec, str)
     return gossip(topology or Ring(), Difference(codec or TopK(0.1), gamma))
 
 
 @method_options
-def deep_squeeze(topology: Topology | None = None, codec: Compressor | None = None, eta: float = 0.1) -> Plan:
+def deep_squeeze(
+    topology: OrName[Topology] | None = None, codec: OrName[Compressor] | None = None, eta: float = 0.1
+) -> Plan:
     """DeepSqueeze: gossip that sends compressed weights with error feedback.
 
     Use it to save memory: it keeps one extra vector and no copies of the neighbors.
@@ -48,11 +54,12 @@ def deep_squeeze(topology: Topology | None = None, codec: Compressor | None = No
 
     Source: Tang et al., "DeepSqueeze: Decentralization Meets Error-Compensated Compression", arXiv 1907.07346.
     """
+    assert not isinstance(codec, str)
     return gossip(topology or Ring(), DeepSqueeze(codec or TopK(0.1), eta))
 
 
 @method_options
-def moniqua(topology: Topology | None = None, bits: int = 8, theta: float = 1.0) -> Plan:
+def moniqua(topology: OrName[Topology] | None = None, bits: int = 8, theta: float = 1.0) -> Plan:
     """Moniqua: gossip that sends quantized weights modulo a bound on the distance between neighbors.
 
     Use it if a few bits per element are enough and there is no memory to spare: it keeps no extra vector.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice, check_flag
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import Compressor, CountSketch, ErrorFeedback, FedZip, RandK, TopK
 from lightning_dopt.corrections import ClipLocal, ControlVariate, Correction, NoisyGradients, Scaffold
 from lightning_dopt.errors import RefusalError
@@ -45,7 +46,7 @@ def fedzip(sync_every: int = 8, ratio: float = 0.01, clusters: int = 3, feedback
 
 @method_options
 def sketched(
-    codec: Compressor | None = None,
+    codec: OrName[Compressor] | None = None,
     sync_every: int = 8,
     outer_lr: float | None = None,
     clip: float | None = None,
@@ -75,6 +76,7 @@ def sketched(
     Source: Song et al., "Sketching for First Order Method: Efficient Algorithm for Low-Bandwidth Channel and Vulnerability",
     arXiv 2210.08371.
     """
+    assert not isinstance(codec, str)
     codec = codec or CountSketch(0.1)
     omega = codec.variance(_SHAPE)
     if not codec.linear or omega is None:
@@ -126,7 +128,7 @@ def scaffold(
 
 @method_options
 def scallion(
-    codec: Compressor | None = None,
+    codec: OrName[Compressor] | None = None,
     sync_every: int = 8,
     alpha: float | None = None,
     outer_lr: float | None = None,
@@ -155,6 +157,7 @@ def scallion(
     Source: Huang, Li, Li, "Stochastic Controlled Averaging for Federated Learning with Communication Compression", arXiv
     2308.08165.
     """
+    assert not isinstance(codec, str)
     codec = codec or RandK(0.1)
     omega = codec.variance(_SHAPE)
     if omega is None:
@@ -171,7 +174,7 @@ def scallion(
 
 @method_options
 def scafcom(
-    codec: Compressor | None = None,
+    codec: OrName[Compressor] | None = None,
     sync_every: int = 8,
     beta: float = 0.5,
     outer_lr: float = 1.0,

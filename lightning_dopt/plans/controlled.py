@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.corrections import SAM, Ascend, ConsensusADMM, DualProximal, ProxSkip, RobustADMM
 from lightning_dopt.plan import Plan, Sync
@@ -119,7 +120,7 @@ def robust_admm(
     rho: float = 1.0,
     fraction: float = 1.0,
     continual: bool = False,
-    codec: Codec | None = None,
+    codec: OrName[Codec] | None = None,
     downlink: Compressor | None = None,
     seed: int = 0,
 ) -> Plan:

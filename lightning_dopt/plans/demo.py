@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.combine import MeanOfSenders
 from lightning_dopt.compress import Compose, DCTTopK
 from lightning_dopt.compress.base import Compressor
@@ -18,7 +19,7 @@ def demo(
     chunk: int = 64,
     beta: float = 0.999,
     clip: float | None = None,
-    codec: Compressor | None = None,
+    codec: OrName[Compressor] | None = None,
 ) -> Plan:
     """DeMo: each rank keeps its own momentum, and sends and removes its ``k`` largest frequencies in every chunk.
 
@@ -37,6 +38,7 @@ def demo(
 
     Source: Peng, Quesnelle, Kingma, "DeMo: Decoupled Momentum Optimization", arXiv 2411.19870.
     """
+    assert not isinstance(codec, str)
     check_int("demo", "k", k, 1)
     check_int("demo", "chunk", chunk, 1)
     largest: Compressor = DCTTopK(min(1.0, k / chunk**2), chunk, least=k)

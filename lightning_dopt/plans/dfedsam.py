@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.corrections import SAM
 from lightning_dopt.plan import Plan
 from lightning_dopt.plans._options import method_options
@@ -11,7 +12,7 @@ from lightning_dopt.topology.base import Topology
 
 
 @method_options
-def dfedsam(topology: Topology | None = None, sync_every: int = 5, rho: float = 0.05, rounds: int = 1) -> Plan:
+def dfedsam(topology: OrName[Topology] | None = None, sync_every: int = 5, rho: float = 0.05, rounds: int = 1) -> Plan:
     """DFedSAM: decentralized federated averaging with sharpness-aware minimization (SAM).
 
     Use it for federated learning without a server on heterogeneous data: flat minima make the local models more consistent.

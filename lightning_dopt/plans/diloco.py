@@ -1,6 +1,7 @@
 """DiLoCo: many local steps, then one step of an outer optimizer along the mean change."""
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.memory import Difference
@@ -19,8 +20,8 @@ def diloco(
     outer_lr: float = 0.7,
     outer_momentum: float = 0.9,
     nesterov: bool = True,
-    codec: Codec | None = None,
-    topology: Topology | None = None,
+    codec: OrName[Codec] | None = None,
+    topology: OrName[Topology] | None = None,
     within: int = 1,
 ) -> Plan:
     """DiLoCo: many local steps, then one step of an outer optimizer along the mean change; defaults of the paper.

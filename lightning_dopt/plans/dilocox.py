@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import Factors, Int4, KeepEnergy, LowRank, MeanRank
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import ErrorFeedback
@@ -25,7 +26,7 @@ def dilocox(
     least: int | None = None,
     outer_lr: float = 0.4,
     outer_momentum: float = 0.5,
-    codec: Compressor | None = None,
+    codec: OrName[Compressor] | None = None,
     *,
     rule: Literal["energy", "paper"] = "energy",
 ) -> Plan:
@@ -66,6 +67,7 @@ def dilocox(
     Source: Qi et al., "DiLoCoX: A Low-Communication Large-Scale Training Framework for Decentralized Cluster", arXiv
     2506.21263. There ``e`` is the difference to the mean message; here it is the difference to this rank's.
     """
+    assert not isinstance(codec, str)
     check_int("dilocox", "sync_every", sync_every, 1)
     check_int("dilocox", "rank", rank, 1)
     check_int("dilocox", "window", window, 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_flag, check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.combine import Mixing, Rescaled
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec
@@ -24,7 +25,7 @@ def dipaco(
     outer_momentum: float = 0.9,
     counts: list[int] | None = None,
     rescale: bool = False,
-    codec: Codec | None = None,
+    codec: OrName[Codec] | None = None,
 ) -> Plan:
     """DiPaCo: each rank trains one path through a modular model; ranks that share a module train it together with DiLoCo.
 

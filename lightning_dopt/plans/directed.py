@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.combine import PushSum
 from lightning_dopt.corrections import GradientTracking
 from lightning_dopt.plan import Plan, Sync
@@ -11,7 +12,7 @@ from lightning_dopt.topology.base import Topology
 
 
 @method_options
-def sgp(topology: Topology | None = None) -> Plan:
+def sgp(topology: OrName[Topology] | None = None) -> Plan:
     """Stochastic gradient push (SGP): gossip over directed graphs that converges to the plain mean.
 
     Use it if links work in one direction only. Each rank needs to know only the ranks that it sends to.
@@ -26,7 +27,7 @@ def sgp(topology: Topology | None = None) -> Plan:
 
 
 @method_options
-def push_diging(topology: Topology | None = None) -> Plan:
+def push_diging(topology: OrName[Topology] | None = None) -> Plan:
     """Push-DIGing: gradient tracking over directed graphs.
 
     Use it instead of :func:`sgp` on heterogeneous data: it is exact there, for two messages per step.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.corrections import GradientTracking, Prox
 from lightning_dopt.plan import Plan
@@ -12,7 +13,9 @@ from lightning_dopt.topology.base import Topology
 
 
 @method_options
-def dprox_sgt(l1: float = 1e-4, topology: Topology | None = None, codec: Codec | None = None, match: str = "*") -> Plan:
+def dprox_sgt(
+    l1: float = 1e-4, topology: OrName[Topology] | None = None, codec: OrName[Codec] | None = None, match: str = "*"
+) -> Plan:
     """DProxSGT: gradient tracking with a proximal step for an l1 penalty.
 
     Use it to train a sparse model by gossip: all ranks converge to the same sparse weights.

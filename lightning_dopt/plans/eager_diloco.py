@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.plan import Plan
@@ -19,7 +20,7 @@ def eager_diloco(
     outer_momentum: float = 0.9,
     fragments: int = 1,
     pattern: Pattern = "strided",
-    codec: Codec | None = None,
+    codec: OrName[Codec] | None = None,
 ) -> Plan:
     """DiLoCo with eager updates: each rank applies its own change at once, and those of the other ranks one round later.
 
@@ -43,6 +44,7 @@ def eager_diloco(
     Source: Kale, Douillard, Donchev, "Eager Updates for Overlapped Communication and Computation in DiLoCo",
     arXiv 2502.12996.
     """
+    assert not isinstance(codec, str)
     outer = outer_optimizer("eager_diloco", outer_lr, outer_momentum)
     return fragmented(
         "eager_diloco", sync_every, fragments, pattern, outer, OneRound("own_share"), codec or Identity(), Complete()
@@ -56,7 +58,7 @@ def delayed_diloco(
     outer_momentum: float = 0.5,
     fragments: int = 1,
     pattern: Pattern = "strided",
-    codec: Codec | None = None,
+    codec: OrName[Codec] | None = None,
 ) -> Plan:
     """DiLoCo with delayed updates: the outer optimizer gets the mean change of the previous round.
 
@@ -78,6 +80,7 @@ def delayed_diloco(
 
     Source: the baseline of Kale, Douillard, Donchev, arXiv 2502.12996.
     """
+    assert not isinstance(codec, str)
     outer = outer_optimizer("delayed_diloco", outer_lr, outer_momentum)
     return fragmented(
         "delayed_diloco", sync_every, fragments, pattern, outer, OneRound(), codec or Identity(), Complete()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import DRIVE
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import ErrorFeedback
@@ -10,7 +11,7 @@ from lightning_dopt.plans._options import method_options
 
 
 @method_options
-def efficient_adam(codec: Compressor | None = None) -> Plan:
+def efficient_adam(codec: OrName[Compressor] | None = None) -> Plan:
     """Efficient-Adam: average the steps of each rank's own Adam, in one bit per parameter with error feedback.
 
     Use it for long runs over slow links if replicas must be equal after every step. It has no uncompressed phase. The module's
@@ -29,4 +30,5 @@ def efficient_adam(codec: Compressor | None = None) -> Plan:
     Source: Chen, Shen, Liu, Luo, "Efficient-Adam: Communication-Efficient Distributed Adam", arXiv 2205.14473. The compressor is
     our choice. The paper's server compresses the mean again; here ranks do so where two phases save bytes.
     """
+    assert not isinstance(codec, str)
     return Plan([Sync(signal="delta", codec=ErrorFeedback(codec if codec is not None else DRIVE()))])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.corrections import ExactDiffusion, Extra, GradientTracking
 from lightning_dopt.plan import Plan
@@ -13,7 +14,7 @@ from lightning_dopt.topology.base import Topology
 
 
 @method_options
-def exact_diffusion(topology: Topology | None = None, sync_every: int = 1, **earlier: Any) -> Plan:
+def exact_diffusion(topology: OrName[Topology] | None = None, sync_every: int = 1, **earlier: Any) -> Plan:
     """Exact Diffusion (NIDS): gossip that is exact on heterogeneous data and sends one message per round.
 
     The first choice for SGD, with or without momentum, on an undirected graph. With Adam use :func:`gradient_tracking`.
@@ -31,7 +32,7 @@ def exact_diffusion(topology: Topology | None = None, sync_every: int = 1, **ear
 
 
 @method_options
-def d2(topology: Topology | None = None) -> Plan:
+def d2(topology: OrName[Topology] | None = None) -> Plan:
     """D2: exact diffusion with the mixing matrix ``W`` instead of the lazy ``(I + W) / 2``.
 
     Use it instead of :func:`exact_diffusion` if all eigenvalues of ``W`` are above -1/3: it reaches consensus faster.
@@ -45,7 +46,7 @@ def d2(topology: Topology | None = None) -> Plan:
 
 
 @method_options
-def extra(topology: Topology | None = None, **earlier: Any) -> Plan:
+def extra(topology: OrName[Topology] | None = None, **earlier: Any) -> Plan:
     """EXTRA: exact gossip that communicates during the forward and backward pass.
 
     Use it instead of :func:`exact_diffusion` to hide communication; it usually needs a smaller learning rate.
@@ -62,7 +63,7 @@ def extra(topology: Topology | None = None, **earlier: Any) -> Plan:
 
 
 @method_options
-def gradient_tracking(topology: Topology | None = None, codec: Codec | None = None) -> Plan:
+def gradient_tracking(topology: OrName[Topology] | None = None, codec: OrName[Codec] | None = None) -> Plan:
     """Gradient tracking (DSGT): exact gossip for any inner optimizer, with two messages per step.
 
     Use it on heterogeneous data with Adam, or over a graph that changes. The mixing matrix must be doubly stochastic.
@@ -78,7 +79,7 @@ def gradient_tracking(topology: Topology | None = None, codec: Codec | None = No
 
 
 @method_options
-def diging(topology: Topology | None = None) -> Plan:
+def diging(topology: OrName[Topology] | None = None) -> Plan:
     """DIGing: gradient tracking that communicates during the forward and backward pass.
 
     Use it instead of :func:`gradient_tracking` to hide communication; it needs smaller learning rates.
@@ -93,7 +94,7 @@ def diging(topology: Topology | None = None) -> Plan:
 
 
 @method_options
-def k_gt(topology: Topology | None = None, sync_every: int = 8, codec: Codec | None = None) -> Plan:
+def k_gt(topology: OrName[Topology] | None = None, sync_every: int = 8, codec: OrName[Codec] | None = None) -> Plan:
     """K-GT: gradient tracking with local steps, exact for any number of them.
 
     Use it on heterogeneous data when ranks can exchange messages only every few steps.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.memory import ErrorFeedback
@@ -42,7 +43,7 @@ def fedavg(
     fraction: float = 1.0,
     counts: list[int] | None = None,
     outer: Outer | None = None,
-    codec: Codec | None = None,
+    codec: OrName[Codec] | None = None,
     restart: bool = True,
     match: str = "*",
     seed: int = 0,
@@ -67,6 +68,7 @@ def fedavg(
 
     Source: McMahan et al., arXiv 1602.05629, algorithm 1.
     """
+    assert not isinstance(codec, str)
     topology = client_topology("fedavg", fraction, counts, seed)
     return federated_averaging("fedavg", sync_every, topology, outer, codec_for_changes(codec), restart, match)
 
@@ -203,7 +205,7 @@ def fedprox(
     fraction: float = 1.0,
     counts: list[int] | None = None,
     outer: Outer | None = None,
-    codec: Codec | None = None,
+    codec: OrName[Codec] | None = None,
     seed: int = 0,
 ) -> Plan:
     """FedProx: FedAvg with a proximal term that keeps local steps close to the common weights.
@@ -225,6 +227,7 @@ def fedprox(
 
     Source: Li et al., "Federated Optimization in Heterogeneous Networks", arXiv 1812.06127.
     """
+    assert not isinstance(codec, str)
     check_float("fedprox", "mu", mu, 0.0)
     topology = client_topology("fedprox", fraction, counts, seed)
     return federated_averaging(

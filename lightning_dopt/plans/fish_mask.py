@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.corrections import FisherMask
 from lightning_dopt.plan import Plan, Sync
@@ -16,7 +17,7 @@ def fish_mask(
     batches: int = 256,
     sync_every: int = 100,
     refresh: int = 10,
-    codec: Codec | None = None,
+    codec: OrName[Codec] | None = None,
     always: str | None = None,
 ) -> Plan:
     """FISH mask: local SGD that trains and averages only the elements with the largest Fisher information.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice, check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.combine import Mixing, Repeated
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec, Compressor
@@ -50,8 +51,8 @@ _CORRECTIONS: dict[str, type[Correction]] = {
 
 @method_options
 def gossip(
-    topology: Topology | None = None,
-    codec: Codec | None = None,
+    topology: OrName[Topology] | None = None,
+    codec: OrName[Codec] | None = None,
     correction: CorrectionName | Correction = "none",
     order: Order | None = None,
     sync_every: int = 1,
@@ -83,6 +84,8 @@ def gossip(
     Source: Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms?", arXiv 1705.09056; Koloskova
     et al., "Decentralized Deep Learning with Arbitrary Communication Compression", arXiv 1907.09356.
     """
+    assert not isinstance(codec, str)
+    assert not isinstance(topology, str)
     check_int("gossip", "sync_every", sync_every, 1)
     check_int("gossip", "rounds", rounds, 1)
     if order is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.outer import Isotropic
@@ -16,7 +17,7 @@ def isoloco(
     sync_every: int = 30,
     outer_lr: float = 1.8,
     outer_momentum: float = 0.8,
-    codec: Codec | None = None,
+    codec: OrName[Codec] | None = None,
 ) -> Plan:
     """IsoLoCo: DiLoCo that replaces the singular values of each matrix of the mean change by their mean.
 

@@ -1,5 +1,6 @@
 """L-GreCo: data parallel training with compressed gradients and a separate compression ratio for each layer."""
 
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import LowRank
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.budget import LGreCo
@@ -9,7 +10,7 @@ from lightning_dopt.plans._options import method_options
 
 
 @method_options
-def l_greco(codec: Compressor | None = None, every: int = 1000, alpha: float = 1.0) -> Plan:
+def l_greco(codec: OrName[Compressor] | None = None, every: int = 1000, alpha: float = 1.0) -> Plan:
     """L-GreCo: :func:`compressed_ddp` with a compression ratio per layer, chosen to send the fewest bytes for a given error.
 
     Use it if one ratio for all layers is either too coarse or too expensive.
@@ -24,5 +25,6 @@ def l_greco(codec: Compressor | None = None, every: int = 1000, alpha: float = 1
     Source: Alimohammadi et al., "L-GreCo: Layerwise-Adaptive Gradient Compression for Efficient and Accurate Deep
     Learning", arXiv 2210.17357.
     """
+    assert not isinstance(codec, str)
     adaptive = LGreCo(codec if codec is not None else LowRank(4), every=every, alpha=alpha)
     return Plan([Sync(what="gradients", codec=ErrorFeedback(adaptive))])

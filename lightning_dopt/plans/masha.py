@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_float
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import Identity, RandK
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.memory import ErrorFeedback
@@ -13,7 +14,7 @@ from lightning_dopt.sync.schedules import Bernoulli, Either, Every, Until
 
 
 @method_options
-def masha(codec: Codec | None = None, refresh: float = 0.1, maximise: str | None = None, seed: int = 0) -> Plan:
+def masha(codec: OrName[Codec] | None = None, refresh: float = 0.1, maximise: str | None = None, seed: int = 0) -> Plan:
     """MASHA: extragradient method that sends compressed changes of the gradient, and sometimes the full gradient.
 
     Use it for min-max problems on heterogeneous data. It takes one backward pass per step, and two in steps with a full gradient.

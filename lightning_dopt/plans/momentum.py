@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from lightning_dopt._utils.checks import check_flag, check_float
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.corrections import GradientTracking, MixedMomentum, QuasiGlobalMomentum
 from lightning_dopt.outer import HeavyBall
 from lightning_dopt.plan import Plan, Sync
@@ -15,7 +16,7 @@ from lightning_dopt.topology.base import Topology
 
 
 @method_options
-def dmsgd(topology: Topology | None = None, mix_momentum: bool = False, momentum: float = 0.9) -> Plan:
+def dmsgd(topology: OrName[Topology] | None = None, mix_momentum: bool = False, momentum: float = 0.9) -> Plan:
     """DmSGD: gossip with local momentum.
 
     A baseline: on heterogeneous data momentum multiplies the bias of gossip by ``1 / (1 - momentum)``. :func:`decentlam` and
@@ -40,7 +41,7 @@ def dmsgd(topology: Topology | None = None, mix_momentum: bool = False, momentum
 
 
 @method_options
-def decentlam(topology: Topology | None = None, momentum: float = 0.9) -> Plan:
+def decentlam(topology: OrName[Topology] | None = None, momentum: float = 0.9) -> Plan:
     """DecentLaM: gossip with momentum that does not increase the bias of heterogeneous data.
 
     Use it for large batches. ``x <- W (x - lr g) + momentum (x - x_previous)``. The inner optimizer should be plain SGD, as the
@@ -60,7 +61,7 @@ def decentlam(topology: Topology | None = None, momentum: float = 0.9) -> Plan:
 
 
 @method_options
-def qg_dsgdm(topology: Topology | None = None, mu: float = 0.9, **earlier: Any) -> Plan:
+def qg_dsgdm(topology: OrName[Topology] | None = None, mu: float = 0.9, **earlier: Any) -> Plan:
     """QG-DSGDm: gossip with quasi-global momentum, which is computed from the change of the weights after averaging.
 
     Use it on heterogeneous data with ``SGD(momentum=...)`` as the inner optimizer. It sends no extra messages.

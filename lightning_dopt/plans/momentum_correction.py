@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import DGC, GMF, Compressor, Phases, TopK
 from lightning_dopt.corrections import ClipLocal
 from lightning_dopt.plan import Plan, Sync
@@ -61,7 +62,7 @@ def gmf(
     momentum: float = 0.9,
     fusion: float | Sequence[float] = 0.3,
     global_momentum: float = 0.9,
-    codec: Compressor | None = None,
+    codec: OrName[Compressor] | None = None,
     fusion_steps: int = 100,
     dense_below: int | None = None,
 ) -> Plan:
@@ -85,6 +86,7 @@ def gmf(
     Source: Kuo, Kuo, Lin, "Improving Federated Learning Communication Efficiency with Global Momentum Fusion", arXiv
     2211.09320; here applied to gradients.
     """
+    assert not isinstance(codec, str)
     check_int("gmf", "fusion_steps", fusion_steps, 1)
     codec = for_large_tensors(codec or TopK(ratio), dense_below)
     if isinstance(fusion, Sequence):

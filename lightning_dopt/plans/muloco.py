@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import Int4
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.compress.memory import ErrorFeedback
@@ -15,7 +16,7 @@ def muloco(
     sync_every: int = 30,
     outer_lr: float = 0.9,
     outer_momentum: float = 0.8,
-    codec: Codec | None = None,
+    codec: OrName[Codec] | None = None,
 ) -> Plan:
     """MuLoCo: DiLoCo for Muon as the inner optimizer, with 4-bit messages.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.errors import RefusalError
@@ -25,7 +26,7 @@ def noloco(
     overlap: int = 0,
     fragments: int = 1,
     pattern: Pattern = "strided",
-    codec: Codec | None = None,
+    codec: OrName[Codec] | None = None,
     seed: int = 0,
     group: int = 2,
 ) -> Plan:
@@ -57,6 +58,7 @@ def noloco(
 
     Source: Kolehmainen et al., "NoLoCo: No-all-reduce Low Communication Training Method for Large Models", arXiv 2506.10911.
     """
+    assert not isinstance(codec, str)
     check_int("noloco", "sync_every", sync_every, 1)
     check_float("noloco", "alpha", alpha, 0.0, 1.0, open_high=True)
     check_float("noloco", "beta", beta, 0.0, open_low=True)

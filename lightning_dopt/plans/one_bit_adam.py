@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice, check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import Identity, Phases, Sign
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import ErrorFeedback
@@ -22,7 +23,7 @@ def one_bit_adam(
     dense_steps: int = 1000,
     stable: float | None = None,
     clip: float | None = None,
-    codec: Compressor | None = None,
+    codec: OrName[Compressor] | None = None,
     *,
     bias_correction: bool = True,
     scale: Literal["mean", "rms"] = "mean",
@@ -52,6 +53,7 @@ def one_bit_adam(
 
     Source: Tang et al., "1-bit Adam: Communication Efficient Large-Scale Training with Adam's Convergence Speed", arXiv 2102.02888.
     """
+    assert not isinstance(codec, str)
     check_int("one_bit_adam", "dense_steps", dense_steps, 1)
     if check_choice("one_bit_adam", "scale", scale, ("mean", "rms")) == "rms":
         if codec is not None:

@@ -1,5 +1,6 @@
 """RelaySGD: gossip on a tree that is exact on heterogeneous data without correcting gradients."""
 
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.combine import RelaySum
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
@@ -8,7 +9,7 @@ from lightning_dopt.topology.base import Topology
 
 
 @method_options
-def relay_sgd(topology: Topology | None = None) -> Plan:
+def relay_sgd(topology: OrName[Topology] | None = None) -> Plan:
     """RelaySGD: forward the models of all ranks along a tree, so that each rank averages them with weight ``1/n``.
 
     Use it on heterogeneous data if the network is a tree. A model arrives one step later for each link that it passes. It is exact

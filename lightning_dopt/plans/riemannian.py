@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.combine import Mixing, Repeated
 from lightning_dopt.corrections import ConjugateGradient, GradientTracking, Stiefel
 from lightning_dopt.plan import Plan, Sync
@@ -14,7 +15,7 @@ from lightning_dopt.topology.base import Topology
 
 
 @method_options
-def drcgd(match: str = "*.weight", topology: Topology | None = None, rounds: int = 1) -> Plan:
+def drcgd(match: str = "*.weight", topology: OrName[Topology] | None = None, rounds: int = 1) -> Plan:
     """DRCGD: decentralized Riemannian conjugate gradients on the Stiefel manifold.
 
     Use it to train matrices with orthonormal columns, such as in PCA. The inner optimizer should be SGD without momentum. With a
@@ -40,7 +41,7 @@ def drcgd(match: str = "*.weight", topology: Topology | None = None, rounds: int
 
 
 @method_options
-def riemannian_tracking(match: str = "*.weight", topology: Topology | None = None) -> Plan:
+def riemannian_tracking(match: str = "*.weight", topology: OrName[Topology] | None = None) -> Plan:
     """Riemannian gradient tracking: decentralized optimization on the Stiefel manifold, exact on heterogeneous data.
 
     Use it instead of :func:`drcgd` to reach the optimum with a constant learning rate.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.combine import Damped
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec, Compressor
@@ -16,8 +17,8 @@ from lightning_dopt.topology.base import Topology
 
 @method_options
 def robust_tracking(
-    topology: Topology | None = None,
-    codec: Codec | None = None,
+    topology: OrName[Topology] | None = None,
+    codec: OrName[Codec] | None = None,
     gain: float = 1.0,
     power: float = 1.0,
     offset: float = 100.0,

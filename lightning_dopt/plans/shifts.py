@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import DIANA, EF21, QSGD, Compressor, EControl, TopK
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
@@ -13,7 +14,10 @@ _SHAPE = (1024, 1024)
 
 @method_options
 def ef21(
-    codec: Compressor | None = None, dense_below: int | None = None, momentum: float = 0.0, fraction: float = 1.0
+    codec: OrName[Compressor] | None = None,
+    dense_below: int | None = None,
+    momentum: float = 0.0,
+    fraction: float = 1.0,
 ) -> Plan:
     """EF21: data parallel training that sends compressed changes of the gradients.
 
@@ -38,13 +42,14 @@ def ef21(
     (EF21-W), arXiv 2402.10774; Fatkhullin, Tyurin, Richtarik (EF21-SGDM), arXiv 2305.15155; Fatkhullin et al. (EF21-PP), arXiv
     2110.03294.
     """
+    assert not isinstance(codec, str)
     memory = EF21(for_large_tensors(codec or TopK(0.01), dense_below), momentum)
     topology = Complete() if fraction == 1.0 else Sample(fraction)
     return Plan([Sync(what="gradients", codec=memory, topology=topology)])
 
 
 @method_options
-def econtrol(codec: Compressor | None = None, eta: float | None = None, dense_below: int | None = None) -> Plan:
+def econtrol(codec: OrName[Compressor] | None = None, eta: float | None = None, dense_below: int | None = None) -> Plan:
     """EControl: EF21 with controlled error feedback, which averages out the noise of mini-batches.
 
     Use it instead of :func:`ef21` with stochastic gradients.
@@ -59,6 +64,7 @@ def econtrol(codec: Compressor | None = None, eta: float | None = None, dense_be
 
     Source: Gao, Islamov, Stich, "EControl", arXiv 2311.05645.
     """
+    assert not isinstance(codec, str)
     codec = codec or TopK(0.01)
     gain = (
         eta if eta is not None else (codec.contraction(_SHAPE) or 1.0 / (1.0 + (codec.variance(_SHAPE) or 0.0))) / 3.0
@@ -67,7 +73,7 @@ def econtrol(codec: Compressor | None = None, eta: float | None = None, dense_be
 
 
 @method_options
-def diana(codec: Compressor | None = None, alpha: float | None = None, dense_below: int | None = None) -> Plan:
+def diana(codec: OrName[Compressor] | None = None, alpha: float | None = None, dense_below: int | None = None) -> Plan:
     """DIANA: data parallel training that sends unbiased compressed differences to a learned shift.
 
     Use it on heterogeneous data with unbiased compressors such as ``QSGD``: the compression noise vanishes as the shift
@@ -84,4 +90,5 @@ def diana(codec: Compressor | None = None, alpha: float | None = None, dense_bel
     Source: Mishchenko, Gorbunov, Takac, Richtarik, "Distributed Learning with Compressed Gradient Differences", arXiv
     1901.09269.
     """
+    assert not isinstance(codec, str)
     return Plan([Sync(what="gradients", codec=DIANA(for_large_tensors(codec or QSGD(), dense_below), alpha))])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
@@ -16,7 +17,7 @@ from lightning_dopt.topology.thinned import Thinned
 def single_merge(
     sync_every: int = 100,
     p: float = 0.2,
-    topology: Topology | None = None,
+    topology: OrName[Topology] | None = None,
     dense_from: int | None = None,
     dense_steps: int = 0,
     seed: int = 0,
@@ -41,6 +42,7 @@ def single_merge(
     Source: "A single merging suffices", arXiv 2507.06542. Here pairs are drawn from a common seed, so every round preserves the
     mean.
     """
+    assert not isinstance(topology, str)
     check_int("single_merge", "sync_every", sync_every, 1)
     check_float("single_merge", "p", p, 0.0, 1.0, open_low=True)
     check_int("single_merge", "dense_steps", dense_steps, 0)

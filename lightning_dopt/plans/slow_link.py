@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 from lightning_dopt._earlier.options import of_slow_link
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import BoundedNesterov, Outer, ScaledNesterov
@@ -28,7 +29,7 @@ def slow_link(
     fragments: int | None = None,
     overlap: int | None = None,
     bits: int | None = None,
-    codec: Codec | None = None,
+    codec: OrName[Codec] | None = None,
     within: int = 1,
     outer: Outer | None = None,
     **earlier: Any,
@@ -67,6 +68,7 @@ def slow_link(
     Source: Douillard et al., "Streaming DiLoCo with overlapping communication: Towards a Distributed Free Lunch",
     arXiv 2501.18512, for fragments and overlap; equal singular values are those of :func:`isoloco`, here before the mean.
     """
+    assert not isinstance(codec, str)
     fixed = any(option is not None for option in (fragments, overlap, bits, codec))
     if sync_every == "adaptive":
         sync_every = _FIRST_ROUND

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.combine import MeanOfSenders, Mixing
 from lightning_dopt.compress import BlockTopK, Compose, Sign
 from lightning_dopt.compress.base import Compressor
@@ -22,7 +23,7 @@ def sparseloco(
     decay: float = 0.95,
     outer_lr: float = 1.0,
     block: int = 4096,
-    codec: Compressor | None = None,
+    codec: OrName[Compressor] | None = None,
     *,
     mean: Literal["ranks", "senders"] = "ranks",
 ) -> Plan:
@@ -55,6 +56,7 @@ def sparseloco(
 
     Source: Sarfi et al., "Communication Efficient LLM Pre-training with SparseLoCo", arXiv 2508.15706.
     """
+    assert not isinstance(codec, str)
     check_int("sparseloco", "sync_every", sync_every, 1)
     check_float("sparseloco", "outer_lr", outer_lr, 0.0, open_low=True)
     largest = Compose(BlockTopK(ratio, block), codec if codec is not None else Sign(bits=2))

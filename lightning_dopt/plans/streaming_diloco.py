@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.compress import E3M0
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.memory import Difference
@@ -27,8 +28,8 @@ def streaming_diloco(
     outer_lr: float = 0.4,
     outer_momentum: float = 0.9,
     pattern: Pattern = "strided",
-    codec: Codec | None = None,
-    topology: Topology | None = None,
+    codec: OrName[Codec] | None = None,
+    topology: OrName[Topology] | None = None,
     transport: Transport = "auto",
 ) -> Plan:
     """Streaming DiLoCo: DiLoCo that sends one fragment of the model at a time, in the background.
@@ -64,6 +65,8 @@ def streaming_diloco(
     Source: Douillard et al., "Streaming DiLoCo with overlapping communication: Towards a Distributed Free Lunch",
     arXiv 2501.18512; ``alpha=0.5`` is the middle of the range in its ablations.
     """
+    assert not isinstance(codec, str)
+    assert not isinstance(topology, str)
     check_int("streaming_diloco", "sync_every", sync_every, 1)
     check_int("streaming_diloco", "overlap", overlap, 0)
     check_float("streaming_diloco", "alpha", alpha, 0.0, 1.0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice
+from lightning_dopt._utils.hints import OrName
 from lightning_dopt.corrections import Correction, LossWeights
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
@@ -17,7 +18,7 @@ from lightning_dopt.topology.weights import UndirectedGraph
 
 @method_options
 def weighted_gossip(
-    topology: UndirectedGraph | None = None,
+    topology: OrName[UndirectedGraph] | None = None,
     shares: list[float] | None = None,
     counts: list[int] | None = None,
     weighting: Literal["row_stochastic", "loss"] = "row_stochastic",
@@ -50,6 +51,7 @@ def weighted_gossip(
     Source: Liu, Kong, Lu, Yuan, Zhao, "Row-Stochastic Matrices Can Provably Outperform Doubly Stochastic Matrices in
     Decentralized Learning", arXiv 2511.19513.
     """
+    assert not isinstance(topology, str)
     check_choice("weighted_gossip", "weighting", weighting, ("row_stochastic", "loss"))
     graph = topology or Ring()
     sizes: Counts = "data" if shares is None and counts is None else counts

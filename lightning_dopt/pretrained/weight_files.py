@@ -7,14 +7,14 @@ import math
 import os
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, BinaryIO, NamedTuple
 
 import torch
 from torch import Tensor
 
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.files import read_text
+from lightning_dopt.files import first_line, read_text
 
 _SINGLE = "model.safetensors"
 _INDEX = "model.safetensors.index.json"
@@ -57,14 +57,25 @@ class WeightFiles:
         self._opened: dict[str, _File] = {}
         index = None
         if not os.path.isfile(os.path.join(name, _SINGLE)):  # transformers prefers it, too
-            with suppress(OSError):
+            try:
                 index = self._fetch(_INDEX)
+            except OSError as error:
+                self._open_single_instead(error)
         self.file_of: dict[str, str]
         """The file of each tensor."""
         if index is None:
             self.file_of = dict.fromkeys(self._file(_SINGLE).entries, _SINGLE)
         else:
             self.file_of = dict(json.loads(read_text(index))["weight_map"])
+
+    def _open_single_instead(self, error: OSError) -> None:
+        """A missing index and a hub that does not answer raise the same class of error."""
+        try:
+            self._file(_SINGLE)
+        except OSError as second:
+            if error.__cause__ is None:  # the hub has answered that there is no index
+                raise
+            raise RefusalError(f"the hub has failed to send {_INDEX}; try again ({first_line(error)})") from second
 
     def read(self, key: str, dtype: torch.dtype | None = None) -> Tensor:
         """Read a tensor, and convert it to ``dtype`` if that is given."""

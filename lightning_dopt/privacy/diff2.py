@@ -20,6 +20,10 @@ Named = dict[str, Tensor]
 class Diff2(Part):
     """Estimates the gradient as an earlier private one plus private changes since then (DIFF2), instead of DP-SGD.
 
+    .. code-block:: python
+
+        Trainer(callbacks=[DifferentialPrivacy(estimator=Diff2(smoothness=1.0))])
+
     The change of a sample's gradient is at most ``smoothness`` times the length of the last step. It is clipped to that, and its
     noise shrinks with the step as well. All later estimates contain the noise of the first gradient, so give it a
     larger part of the budget: a smaller ``noise_multiplier`` in

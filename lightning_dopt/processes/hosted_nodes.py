@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -13,9 +12,6 @@ from lightning_dopt.comm import relayed
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private, fabric
 from lightning_dopt_command.relay import client
-
-FIT_HOOKS: list[Callable[[Any], None]] = []
-"""Each gets the Trainer. The package adds the callbacks for restarts and readings here, since they build on the strategies."""
 
 
 class HostedEnvironment(fabric.plugins.environments.LightningEnvironment):
@@ -62,12 +58,6 @@ def connect(strategy: Any, timeout: timedelta) -> None:
     machine = strategy.cluster_environment.machine
     name = type(strategy).__name__
     relayed.connect(name, machine, strategy.local_rank, strategy.num_processes, strategy.root_device, timeout)
-
-
-def prepare_fit(trainer: Any) -> None:
-    """Call the :data:`FIT_HOOKS` for a fit that begins."""
-    for hook in FIT_HOOKS:
-        hook(trainer)
 
 
 def why_no_place() -> str:

@@ -20,10 +20,10 @@ from pathlib import Path
 import torch.distributed as dist
 
 from lightning_dopt.comm import SyncError, plain, relayed
+from lightning_dopt.comm.hosting import LAUNCHER_FOLDER
 from lightning_dopt.engine.host_memory import is_out_of_memory
 from lightning_dopt.errors import Refusal
 from lightning_dopt.lightning import SIGTERMException, _private
-from lightning_dopt.processes.rendezvous import LAUNCHER_FOLDER
 from lightning_dopt_command import readings
 from lightning_dopt_command.relay import client
 from lightning_dopt_command.store import latest, weights

@@ -19,13 +19,12 @@ from torch.distributed.rendezvous import rendezvous
 
 from lightning_dopt._utils.checks import check_duration
 from lightning_dopt.comm import SyncError, interface
+from lightning_dopt.comm.hosting import LAUNCHER_FOLDER
 from lightning_dopt.comm.point_to_point import first_line
 from lightning_dopt.comm.reminder import waiting_for
 from lightning_dopt.lightning import _private
 
 HOST_AND_JOIN = "`dopt host -- COMMAND` on one machine and `dopt join INVITATION -- COMMAND` on the others"
-LAUNCHER_FOLDER = "DOPT_DIR"
-"""The variable that is set in a command of ``dopt host`` or ``dopt join``."""
 _REMEDY = (
     f"Behind NAT or a firewall, run {HOST_AND_JOIN}, which needs one open port. "
     f"Otherwise open all ports between the machines, or name another interface in {interface.VARIABLE}"

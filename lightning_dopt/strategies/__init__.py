@@ -2,43 +2,43 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import PACKAGE, StrategyRegistry, _private
+from lightning_dopt import plans
+from lightning_dopt._utils.part import needed_arguments
+from lightning_dopt.lightning import StrategyRegistry, _private
+from lightning_dopt.lightning.other_package import OtherPackage
 from lightning_dopt.strategies.asynchronous.gossip import AsyncGossipStrategy
 from lightning_dopt.strategies.asynchronous.local import AsyncLocalStrategy
+from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.bilevel import BilevelStrategy, DSOBAStrategy, SparkleStrategy
 from lightning_dopt.strategies.bilevel.module import BilevelModule
-from lightning_dopt.strategies.elastic import ElasticStrategy
-from lightning_dopt.strategies.elastic.diloco import ElasticDiLoCoStrategy
-from lightning_dopt.strategies.named import (
+from lightning_dopt.strategies.compression import (
     CompressedDDPStrategy,
     DeMoStrategy,
-    DiLoCoStrategy,
     DionStrategy,
     DistributedLionStrategy,
     EfficientAdamStrategy,
-    GossipStrategy,
-    LocalSGDStrategy,
-    LoFiStrategy,
     OneBitAdamStrategy,
-    WeightedGossipStrategy,
 )
+from lightning_dopt.strategies.elastic import ElasticStrategy
+from lightning_dopt.strategies.elastic.diloco import ElasticDiLoCoStrategy
+from lightning_dopt.strategies.gossip import GossipStrategy, WeightedGossipStrategy
+from lightning_dopt.strategies.local_updates import DiLoCoStrategy, LocalSGDStrategy, LoFiStrategy
 from lightning_dopt.strategies.pipeline import PipelineStrategy
 from lightning_dopt.strategies.planned import PlannedStrategy
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sequence_parallel.strategy import SequenceParallelStrategy
-from lightning_dopt.strategies.sharded import ShardedStrategy
+from lightning_dopt.strategies.sharded import ShardedStrategy, folders
 from lightning_dopt.strategies.sharded.runtime import ShardCodecs, qsdp, zeropp
 from lightning_dopt.strategies.sites import ShardedSiteStrategy, SiteStrategy, foreign
 from lightning_dopt.strategies.slow_link import SlowLinkStrategy
 from lightning_dopt.strategies.zeroth_order import ZerothOrderStrategy
 
 __all__ = [
+    "METHODS",
     "NAMES",
     "WITHOUT_PLAN",
     "AsyncGossipStrategy",
@@ -171,40 +171,31 @@ _TABLE = {
 }
 
 NAMES: dict[str, type[ReplicaStrategy]] = {name: row.cls for name, row in _TABLE.items() if row.description is None}
-"""The strategies that follow a plan, by their names in ``Trainer(strategy=...)``."""
+"""The strategies that follow a plan and have a class of their own, by their names in ``Trainer(strategy=...)``."""
 
 WITHOUT_PLAN = {name: row.description for name, row in _TABLE.items() if row.description is not None}
 """Descriptions of the other strategies, by their names in ``Trainer(strategy=...)``."""
 
 
-class _WrongPackage:
-    """Raises an error if one of this package's names is used with the Lightning package that it is not based on."""
+METHODS = [name for name, method in plans.published().items() if not needed_arguments(method)]
+"""The methods that need no argument. Each is a name, too: of its own class, or else of a ``ReplicaStrategy`` with its plan."""
 
-    def __init__(self, **_: Any) -> None:
-        raise RefusalError(
-            f"lightning_dopt builds on {PACKAGE!r}, and this Trainer is of the other Lightning package: import lightning_dopt "
-            "after the one that you use, or set DOPT_LIGHTNING=lightning or DOPT_LIGHTNING=pytorch_lightning"
-        )
+_TABLE |= {name: _Entry(ReplicaStrategy, preset={"plan": name}) for name in METHODS if name not in _TABLE}
 
 
-def _register_errors() -> None:
-    """Let Trainers of the other Lightning package, if it is imported, raise a helpful error."""
-    other = sys.modules.get(
-        "pytorch_lightning.strategies" if PACKAGE == "lightning" else "lightning.pytorch.strategies"
-    )
-    if other is None:
-        return
-    for name in _TABLE:
-        if name not in other.StrategyRegistry:
-            other.StrategyRegistry.register(name, _WrongPackage, description="see lightning_dopt")
+def _is_ours(strategy: object) -> bool:
+    if isinstance(strategy, str):
+        return strategy.removesuffix("_notebook") in _TABLE
+    return isinstance(strategy, BaseStrategy)
 
 
 def register() -> None:
     """Register the names for ``Trainer(strategy=...)``, most of them also with the suffix ``_notebook``."""
-    _register_errors()
+    OtherPackage(_is_ours).watch()
+    folders.let_modules_load_folders()
     _private.before_each_fit(foreign.check_strategy)
     for name, row in _TABLE.items():
-        text = row.description or (row.cls.__doc__ or "").partition("\n")[0]
+        text = row.description or (plans.published()[name].__doc__ or "").partition("\n")[0]
         if name not in StrategyRegistry:
             StrategyRegistry.register(name, row.cls, description=text, **row.preset)
         if row.notebook and f"{name}_notebook" not in StrategyRegistry:

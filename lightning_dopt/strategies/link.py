@@ -6,7 +6,6 @@ strategies asks :func:`link_of`, or ``run.link`` in other loops, and never the c
 
 from __future__ import annotations
 
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any
@@ -14,17 +13,11 @@ from typing import Any
 from torch import Tensor
 from typing_extensions import override
 
+from lightning_dopt.comm import hosting
 from lightning_dopt.engine import Engine
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
-from lightning_dopt.privacy.audit.machine import OtherMachine
-from lightning_dopt.privacy.audit.neighbor import Neighbor
-from lightning_dopt.strategies.machine.features.calendar import RunCalendar
-from lightning_dopt.strategies.machine.features.reporter import Reporter, add_validation, reporter_of
-from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.strategies.sites.callback import RoundsCallback
-from lightning_dopt.strategies.sites.strategy import AtSite
 
 
 class LinkRounds(ABC):
@@ -44,17 +37,13 @@ class LinkRounds(ABC):
     def step(self) -> int:
         """The number of complete steps of the run. It can grow by more than one in a batch."""
 
-    @abstractmethod
-    def listener(self) -> Neighbor | OtherMachine:
-        """Return an object that follows the outgoing messages as their receivers decode them. Call it on rank 0."""
-
     @property
     def engine(self) -> Engine | None:
         """The engine, if that is what sends over the link."""
         return None
 
     @property
-    def reporter(self) -> Reporter | None:
+    def reporter(self) -> Any:
         """The source of this machine's readings, if the rounds report them by themselves."""
         return None
 
@@ -106,88 +95,15 @@ class BetweenRanks(LinkRounds):
         assert self._engine is not None
         return self._engine.step
 
-    @override
-    def listener(self) -> Neighbor:
-        assert self._engine is not None
-        return Neighbor(self._engine)
-
-
-class BetweenMachines(LinkRounds):
-    """The rounds of a machine in a hosted run or at a bucket.
-
-    Args:
-        plan: The plan between the machines.
-        url: The address of the store.
-        rounds: ``None`` before training.
-    """
-
-    has_fixed_ranks = False
-
-    def __init__(self, plan: Plan, url: str, rounds: SiteRounds | None) -> None:
-        self.plan = plan
-        self.url = url
-        self._rounds = rounds
-
-    @property
-    def _running(self) -> SiteRounds:
-        assert self._rounds is not None
-        return self._rounds
-
-    @property
-    @override
-    def step(self) -> int:
-        return self._running.loop.step
-
-    @override
-    def listener(self) -> OtherMachine:
-        return OtherMachine(self._running.site, self._running.loop.module)
-
-    @property
-    @override
-    def reporter(self) -> Reporter | None:
-        return reporter_of(self._running)
-
-    @property
-    @override
-    def last_step(self) -> int | None:
-        calendar = None if self._rounds is None else self._rounds.feature(RunCalendar)
-        if calendar is None or math.isinf(calendar.last_step):
-            return None
-        return int(calendar.last_step)
-
-    @property
-    @override
-    def names(self) -> tuple[str, str] | None:
-        return self._running.loaders.run, self._running.site.options.name
-
-    @override
-    def metrics(self) -> dict[str, float]:
-        return self._running.numbers
-
-    @override
-    def add_loss(self, loss: Tensor, factor: float) -> None:
-        self._running.add_loss(loss, factor)
-
-    @override
-    def add_validation(self, metrics: Mapping[str, Any]) -> None:
-        add_validation(self._running, metrics)
-
 
 def link_of(trainer: Any) -> LinkRounds | None:
     """Return the present rounds of a Trainer; ``None`` if its strategy has no replicas that follow a plan."""
     strategy = trainer.strategy
-    if isinstance(strategy, AtSite):
-        link = BetweenMachines(strategy.between, strategy.url, rounds_of(trainer))
-        link.began_earlier = strategy.began_earlier
+    if link := hosting.current().link_of(trainer):
         return link
     if isinstance(strategy, ReplicaStrategy):
         return BetweenRanks(strategy.plan, strategy.engine)
     return None
-
-
-def rounds_of(trainer: Any) -> SiteRounds | None:
-    """Return the rounds of a fit in a hosted run or at a bucket; ``None`` with fixed ranks."""
-    return next((each.rounds for each in trainer.callbacks if isinstance(each, RoundsCallback)), None)
 
 
 def has_other_machines(trainer: Any) -> bool:

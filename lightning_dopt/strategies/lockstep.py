@@ -7,7 +7,6 @@ from lightning_dopt.lightning import DDPStrategy, SingleDeviceStrategy, Trainer
 from lightning_dopt.strategies.base.strategy import BaseStrategy
 from lightning_dopt.strategies.link import require_fixed_ranks
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.strategies.sequence_parallel.strategy import SequenceParallelStrategy
 
 
 def check_one_loss(owner: str, trainer: Trainer, refused: tuple[type, ...] = ()) -> None:
@@ -34,7 +33,7 @@ def check_lockstep(owner: str, trainer: Trainer) -> None:
     replicas = (
         isinstance(strategy, ReplicaStrategy)
         and not (strategy.steps_alone or strategy.divides_loss or strategy.tolerant)
-        and not isinstance(strategy, SequenceParallelStrategy)
+        and not strategy.divides_samples
     )
     if not (plain or replicas):
         raise RefusalError(

@@ -7,17 +7,18 @@ from typing import Any, Literal
 from typing_extensions import override
 
 from lightning_dopt import plans
-from lightning_dopt.comm import ProcessGroupWorld, groups
+from lightning_dopt._utils.hints import OrName, Unpack
+from lightning_dopt.comm import ProcessGroupWorld, groups, hosting
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine.placement import Offload
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import TrainerFn, _private, rank_zero_info
 from lightning_dopt.outer import Outer
-from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.base import machines
-from lightning_dopt.strategies.machine.options import options_for_site
+from lightning_dopt.strategies.base.keywords import (
+    SlowLinkOptions,
+)
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.strategies.sites import SiteStrategy
 
 _OF_THE_PLAN = ("sync_every", "fragments", "overlap", "bits", "codec", "outer", "outer_lr", "outer_momentum")
 _ABSENT = None
@@ -66,13 +67,13 @@ class SlowLinkStrategy(ReplicaStrategy):
     @override
     def _replacement(cls, *args: Any, **options: Any) -> Any:
         """Create a :class:`SiteStrategy` under ``dopt host`` and ``dopt join``, so that the same script runs there."""
-        if not launcher.is_launched() or launcher.is_lockstep():
+        if not hosting.current().wants_site:
             return None
         if cls is not SlowLinkStrategy:
             raise RefusalError(f"{cls.__name__}: derive it from SiteStrategy to train under `dopt host` or `dopt join`")
         options.pop("within", _ABSENT)  # all devices of a machine are one site
         of_plan = {name: options.pop(name) for name in _OF_THE_PLAN if name in options}
-        return SiteStrategy(plan=plans.slow_link(*args, **of_plan), **options_for_site(cls.__name__, options))
+        return hosting.current().site_strategy(cls.__name__, plans.slow_link(*args, **of_plan), options)
 
     def __init__(
         self,
@@ -81,12 +82,12 @@ class SlowLinkStrategy(ReplicaStrategy):
         fragments: int | None = None,
         overlap: int | None = None,
         bits: int | None = None,
-        codec: Codec | None = None,
+        codec: OrName[Codec] | None = None,
         within: int | Literal["auto"] = 1,
         outer: Outer | None = None,
         evaluate: Literal["auto", "consensus", "anchor", "local"] = "auto",
         offload: Offload = "auto",
-        **options: Any,
+        **options: Unpack[SlowLinkOptions],
     ) -> None:
         _private.let_take_mps(SlowLinkStrategy)
         outer_lr = options.pop("outer_lr", _ABSENT)
@@ -101,7 +102,7 @@ class SlowLinkStrategy(ReplicaStrategy):
             outer_lr=outer_lr,
             outer_momentum=outer_momentum,
         )
-        super().__init__(plan=plan, within=within, evaluate=evaluate, offload=offload, **options)
+        super().__init__(plan=plan, within=within, evaluate=evaluate, offload=offload, **options)  # type: ignore[misc]
         self._has_chosen_gloo = False
 
     @property

@@ -19,6 +19,7 @@ from lightning_dopt_command.hosted.ranks import Command, FixedRanks
 from lightning_dopt_command.hosted.steps import Hang, Restarts
 from lightning_dopt_command.relay.tasks import Tasks
 from lightning_dopt_command.relay.uplink import Uplink
+from lightning_dopt_command.run import python_path
 from lightning_dopt_command.store import latest, places
 from lightning_dopt_command.store.host import invitation
 from lightning_dopt_command.system import power, signals, tree
@@ -31,7 +32,6 @@ JOIN_SECONDS = 300.0
 HUNG_SECONDS = 120.0
 """Time without a step after which a host that has finished no longer waits for a command that hangs."""
 _LOOK_SECONDS = 0.5
-_STARTUP = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
 _STOPPED = (128 + signal.SIGINT, 128 + signal.SIGTERM)
 """Exit statuses of a command that was asked to end."""
 
@@ -202,7 +202,7 @@ class Launcher:
             environment["DOPT_WEIGHT"] = self._options.weight
         if self.is_lockstep or (self._uplink is not None and self._uplink.view.is_lockstep):
             environment["DOPT_LOCKSTEP"] = "1"
-        environment["PYTHONPATH"] = os.pathsep.join(filter(None, [_STARTUP, environment.get("PYTHONPATH")]))
+        environment["PYTHONPATH"] = python_path(environment)
         environment.pop(invitation.VARIABLE, None)
         if place.invitation is not None:
             environment[invitation.VARIABLE] = place.invitation.word

@@ -1,23 +1,41 @@
-"""Three public projects of different fields, trained with DDP and with one changed line: ``make projects``."""
+"""Eight public projects of different fields, trained with DDP and with one changed line: ``make projects``."""
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
+import tempfile
 
-PROJECTS = ("forecasting", "single_cell", "chemistry")
-STRATEGIES = ("ddp_find_unused_parameters_true", "compressed_ddp", "local_sgd", "gossip")
+PROJECTS = (
+    "forecasting",
+    "single_cell",
+    "chemistry",
+    "trees",
+    "equations",
+    "recommendations",
+    "uncertainty",
+    "collective_variables",
+)
+ON_PYTORCH_LIGHTNING = ("forecasting", "trees", "recommendations")
+"""As modules of the recipes, these scripts get ``lightning_dopt`` before their own imports."""
+STRATEGIES = ("ddp_find_unused_parameters_true", "compressed_ddp", "local_sgd", "gossip", "slow_link")
 
 
 def main() -> None:
-    """Run every project with every strategy and print what it says of itself."""
-    for project in PROJECTS:
+    """Run all projects, or those that the command line names, with every strategy and print what it says of itself."""
+    for project in sys.argv[1:] or PROJECTS:
+        package = "pytorch_lightning" if project in ON_PYTORCH_LIGHTNING else "lightning"
+        environment = {**os.environ, "DOPT_LIGHTNING": package}
         for strategy in STRATEGIES:
             command = [sys.executable, "-m", f"{__package__}.{project}", strategy]
-            done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=600)
+            with tempfile.TemporaryDirectory() as folder:
+                done = subprocess.run(
+                    command, cwd=folder, env=environment, capture_output=True, text=True, check=False, timeout=600
+                )
             said = done.stdout.strip().splitlines() or done.stderr.strip().splitlines() or ["nothing"]
             print(
-                f"{project:<12} {strategy:<32} {said[-1] if not done.returncode else 'FAILED: ' + said[-1]}", flush=True
+                f"{project:<20} {strategy:<32} {said[-1] if not done.returncode else 'FAILED: ' + said[-1]}", flush=True
             )
 
 

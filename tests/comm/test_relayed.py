@@ -3,8 +3,9 @@
 import json
 import pickle
 from argparse import Namespace
-from collections import Counter
+from collections import Counter, UserDict, defaultdict
 from datetime import timedelta
+from http import HTTPStatus
 from pathlib import Path
 
 import numpy as np
@@ -40,13 +41,28 @@ def test_other_objects_are_refused_where_they_are_sent(value):
 
 @pytest.mark.parametrize(
     "tree",
-    [["print", "x"], ["array", "O", ["tuple", 1], ["bytes", 0, 8]], ["tensor", 0, 8, "torch.int8", 99], [], None],
+    [
+        ["print", "x"],
+        ["array", "O", ["tuple", 1], ["bytes", 0, 8]],
+        ["tensor", 0, 8, "torch.int8", 99],
+        ["enum", "os", "environ", "HOME"],
+        [],
+        None,
+    ],
 )
 def test_other_bytes_are_refused_where_they_arrive(tree):
     text = json.dumps(tree).encode()
     content = pickle.dumps(nn.Tanh()) if tree is None else len(text).to_bytes(16, "little") + text + bytes(8)
     with pytest.raises(TypeError, match="not plain data"):
         encoding.from_tensor(as_tensor(content))
+
+
+def test_the_objects_of_a_script_keep_their_classes_or_are_refused():
+    values = [defaultdict(list, a=[HTTPStatus.OK]), bytearray(b"a"), np.float64(1), True]
+    assert repr(encoding.from_tensor(encoding.to_tensor(values, exact=True))) == repr(values)
+    for value in (UserDict(a=1), defaultdict(print), torch.__version__):
+        with pytest.raises(TypeError, match="cannot be sent"):
+            encoding.to_tensor([value], exact=True)
 
 
 def test_a_checkpoint_travels_without_its_pickle(tmp_path):

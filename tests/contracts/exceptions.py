@@ -17,7 +17,7 @@ REFUSED = {
     "tensor": {**_SHARDED, "the loss uses weights outside": "penalty", "has only shards": "late_mask"},
     "flexdemo": {
         **_SHARDED,
-        "would clip the steps": "clipping",
+        "would clip the steps": "clipping_by_value",
         "other parameters are trainable": "finetuning",
         "would move the masked elements": "masked_rows",
     },
@@ -32,7 +32,7 @@ REFUSED = {
     "zeroth order": {
         "without momentum": _OTHER_OPTIMIZERS,
         "automatic optimization": _OWN_STEPS,
-        "has no gradients": "clipping masked_rows",
+        "has no gradients": "clipping clipping_by_value masked_rows",
     },
     "asynchronous": {"other parameters are trainable": "finetuning"},
     "dadao": {
@@ -41,7 +41,7 @@ REFUSED = {
         "needs one torch.optim.SGD": f"{_OTHER_OPTIMIZERS} still_group finetuning two_optimizers",
         "needs constant ones": "own_optimizer_step stochastic_weight_averaging",
     },
-    "own steps": {"would clip the steps": "clipping"},
+    "own steps": {"would clip the steps": "clipping_by_value"},
     "compressed steps": {"would move the masked elements": "masked_rows"},
     "planned": {"needs automatic optimization": _OWN_STEPS},
     "dion": {"would move the masked elements": "masked_rows"},
@@ -64,7 +64,7 @@ _DOUBLE = {"does not support": "double"}
 REFUSED_BY_LIGHTNING = {
     **dict.fromkeys(("sharded", "tensor", "flexdemo"), _DOUBLE),
     "bilevel": {
-        "manual optimization": "accumulation_scheduler accumulated clipping",
+        "manual optimization": "accumulation_scheduler accumulated clipping clipping_by_value",
         "works with 1": "stochastic_weight_averaging",
     },
     "dadao": {"sparse": "sparse_gradients"},  # with weight decay

@@ -387,10 +387,16 @@ def master_weights(run: Run) -> LightningModule:
     return module
 
 
-@row("Optimizers", "clip gradients, by norm and by value")
+@row("Optimizers", "clip gradients, by norm")
 def clipping(run: Run) -> LightningModule:
     module = Regressor()
     run.fit(module, gradient_clip_val=0.05)
+    return module
+
+
+@row("Optimizers", "clip gradients, by value")
+def clipping_by_value(run: Run) -> LightningModule:
+    module = Regressor()
     run.fit(module, gradient_clip_val=0.01, gradient_clip_algorithm="value")
     return module
 

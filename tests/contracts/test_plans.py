@@ -40,7 +40,7 @@ CASES = {
     "clipped steps": (
         lambda: plans.demo(4, 4),
         Regressor,
-        {"gradient_clip_val": 1.0},
+        {"gradient_clip_val": 1.0, "gradient_clip_algorithm": "value"},
         "refused: .*would clip the steps",
     ),
     "no round": (lambda: plans.diloco(100), Regressor, {}, "warned: .*before the first sync of the plan"),

@@ -49,28 +49,32 @@ trainer.fit(Module(), DataLoader(TensorDataset(torch.ones(16, 2)), 2))
 
 
 LATE = """
+import lightning_dopt
 import pytorch_lightning
-from lightning_dopt import strategies
-strategies.register()  # what an import of lightning_dopt does here, had it not been imported before
-pytorch_lightning.Trainer(strategy="diloco", accelerator="cpu", devices=2)
+pytorch_lightning.Trainer(strategy={}, accelerator="cpu", devices=2)
 """
 
 
 @pytest.mark.slow
-def test_a_project_on_pytorch_lightning_trains(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_import", [True, False])
+def test_a_project_on_pytorch_lightning_trains(has_import: bool, tmp_path: Path) -> None:
     script = tmp_path / "project.py"
     script.write_text(SCRIPT)
     paths = os.pathsep.join([str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH", "")])
     command, environment = [sys.executable, str(script)], {**os.environ, "PYTHONPATH": paths}
+    if not has_import:
+        script.write_text(SCRIPT.replace("import lightning_dopt", ""))
+        command = [sys.executable, "-m", "lightning_dopt_command", "run", "--", *command]
     done = subprocess.run(command, capture_output=True, text=True, env=environment, cwd=tmp_path)
     assert "DiLoCoStrategy 3 False" in done.stdout, done.stderr[-3000:]
 
 
 @pytest.mark.slow
-def test_the_other_package_is_told_what_to_do(tmp_path: Path) -> None:
+@pytest.mark.parametrize("strategy", ["'powersgd'", "lightning_dopt.GossipStrategy()"])
+def test_the_other_package_is_told_what_to_do(strategy: str, tmp_path: Path) -> None:
     """In a fork of this process, which has imported ``lightning``."""
     script = tmp_path / "project.py"
-    script.write_text(LATE)
+    script.write_text(LATE.format(strategy))
     with open(tmp_path / "log", "w") as log:
         assert Forked([sys.executable, script], cwd=tmp_path, stdout=log, stderr=log).wait() != 0
     last = (tmp_path / "log").read_text().splitlines()[-1]

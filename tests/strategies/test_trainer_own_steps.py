@@ -124,7 +124,7 @@ def test_what_would_change_the_steps_is_refused_before_the_first() -> None:
         for module, options, words in (
             (
                 NextLetter(),
-                {"gradient_clip_val": 1.0},
+                {"gradient_clip_val": 1.0, "gradient_clip_algorithm": "value"},
                 r"^Trainer\(gradient_clip_val=1.0\): would clip the steps of Lion",
             ),
             (Clips(), {}, "^configure_gradient_clipping: would clip the steps of LionMomentum; "),

@@ -12,6 +12,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer.inner import Inner
 from lightning_dopt.outer.shaping import Shaping
 from lightning_dopt.plan import Sync
+from lightning_dopt.strategies.pipeline.runtime.found import find_family
 
 
 def kmeans_routes(features: Tensor, routes: int, seed: int = 0, iterations: int = 25) -> Tensor:
@@ -72,3 +73,12 @@ def shaping_of(sync: Sync, outer: torch.optim.Optimizer | None, inner: Inner) ->
     if sync.isotropic:
         return shaping
     return shaping._replace(levelled=0.0)
+
+
+def try_layout_of_llama(model: nn.Module) -> str:
+    """Say why a model of ``transformers`` has no family; nothing if it has one."""
+    try:
+        find_family(model)
+    except RefusalError as error:
+        return str(error)
+    return ""

@@ -51,7 +51,7 @@ def _broadcast_object(value: Any, src_rank: int, group: Any = None, device: Any 
 
 
 def _object_to_tensor(value: Any, device: Any, *_: Any, **__: Any) -> tuple[Tensor, Tensor]:
-    data = encoding.to_tensor(value)
+    data = encoding.to_tensor(value, exact=True)
     return data.to(device), torch.tensor([data.numel()], device=device)
 
 

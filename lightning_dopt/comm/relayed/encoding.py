@@ -9,9 +9,10 @@ from __future__ import annotations
 import json
 import sys
 from argparse import Namespace
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Mapping
 from datetime import timedelta
+from enum import Enum
 from pathlib import Path, PurePath
 from typing import Any
 
@@ -24,25 +25,32 @@ _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(val
 _ARRAY_KINDS = "biufcSU"
 _SEQUENCES: dict[str, Any] = {"size": torch.Size, "tuple": tuple, "list": list, "set": set, "frozenset": frozenset}
 _MAPPINGS: dict[str, Any] = {"counter": Counter, "ordered": OrderedDict}
+_CONVERTED = (int, float, str, bytearray, Mapping, Namespace, Enum)
+_KEPT = (bool, int, float, str, dict, Counter, OrderedDict, Namespace)
+_FACTORIES: dict[str, Any] = {repr(kind): kind for kind in (None, list, set, dict, int, float, str, Counter)}
 _TENSOR_INFO = ("torch.distributed._state_dict_utils", "_TensorInfo")
 """The named tuple with which torch announces a tensor of a checkpoint to the shards."""
 
 
-def to_parts(value: Any) -> list[Tensor]:
+def to_parts(value: Any, *, exact: bool = False) -> list[Tensor]:
     """Return the bytes of a value in parts, which are views of its tensors where that is possible.
+
+    Args:
+        value: Plain data.
+        exact: Keep the class of each part, or refuse it. Otherwise a subclass may arrive as a plain dictionary, text or number.
 
     Raises:
         TypeError: the value is not plain data.
     """
-    encoder = _Encoder()
+    encoder = _Encoder(exact)
     tree = json.dumps(encoder.encode(value), separators=(",", ":")).encode()
     tree += b" " * (-len(tree) % _ALIGNMENT)
     return [_as_tensor(len(tree).to_bytes(_ALIGNMENT, "little") + tree), *encoder.parts]
 
 
-def to_tensor(value: Any) -> Tensor:
+def to_tensor(value: Any, *, exact: bool = False) -> Tensor:
     """Return the bytes of a value; see :func:`to_parts`."""
-    return torch.cat(to_parts(value))
+    return torch.cat(to_parts(value, exact=exact))
 
 
 def from_tensor(data: Tensor) -> Any:
@@ -66,7 +74,8 @@ def _as_tensor(content: bytes) -> Tensor:
 class _Encoder:
     """Turns all that JSON lacks into a list of a tag and arguments."""
 
-    def __init__(self) -> None:
+    def __init__(self, exact: bool) -> None:
+        self._exact = exact
         self.parts: list[Tensor] = []
         self._length = 0
         self._tensors: dict[object, tuple[Tensor, list[Any]]] = {}
@@ -76,6 +85,9 @@ class _Encoder:
         if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in _ARRAY_KINDS:
             tag = "array" if isinstance(value, np.ndarray) else "scalar"
             return [tag, value.dtype.str, self.encode(value.shape), self.encode(value.tobytes())]
+        if self._exact and isinstance(value, _CONVERTED) and type(value) not in _KEPT:
+            tag, arguments = _with_class(value)
+            return [tag, *map(self.encode, arguments)]
         if value is None or isinstance(value, int | float | str):
             return value
         if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_quantized:
@@ -121,7 +133,31 @@ def _taken_apart(value: Any) -> tuple[str, Any]:
         return "timedelta", [value.days, value.seconds, value.microseconds]
     if isinstance(value, Namespace):
         return "namespace", [vars(value)]
-    raise TypeError(
+    raise _not_plain(value)
+
+
+def _with_class(value: Any) -> tuple[str, Any]:
+    """Do the same for a value that would otherwise arrive as its base class."""
+    kind = type(value)
+    if kind is defaultdict and repr(value.default_factory) in _FACTORIES:
+        return "defaultdict", [repr(value.default_factory), dict(value)]
+    if kind is bytearray:
+        return "bytearray", [bytes(value)]
+    if isinstance(value, Enum) and kind.__qualname__.isidentifier() and value.name in kind.__members__:
+        return "enum", [kind.__module__, kind.__qualname__, value.name]
+    raise _not_plain(value)
+
+
+def _member(module: str, name: str, member: str) -> Enum:
+    """Look up a member of an enum that this process has, without an import or a call."""
+    kind = vars(sys.modules[module])[name]
+    if not issubclass(kind, Enum):
+        raise TypeError(f"{name} is no enum")
+    return kind.__members__[member]
+
+
+def _not_plain(value: Any) -> TypeError:
+    return TypeError(
         f"{type(value).__name__} cannot be sent: the machines of `dopt host` and `dopt join` take only plain data from "
         "each other, such as numbers, texts, tensors, and lists and dictionaries of them"
     )
@@ -136,6 +172,9 @@ class _Decoder:
             "bytes": lambda start, end: data[start:end].numpy().tobytes(),
             "array": _array,
             "scalar": lambda *arguments: _array(*arguments)[()],
+            "bytearray": lambda content: bytearray(memoryview(content)),
+            "defaultdict": lambda factory, items: defaultdict(_FACTORIES[factory], items),
+            "enum": _member,
             "path": Path,
             "dtype": _DTYPES.__getitem__,
             "device": torch.device,

@@ -15,6 +15,10 @@ from lightning_dopt.strategies.link import link_of, require_fixed_ranks
 class ClientErrors(Callback):
     """Measures the errors that ``plans.fedce(errors=...)`` uses to weight clients.
 
+    .. code-block:: python
+
+        Trainer(strategy=ReplicaStrategy(plans.fedce(errors="times")), callbacks=[ClientErrors("val_loss")])
+
     After every round each rank measures ``metric`` on its own validation data, for the model that the round would have given
     without this rank. The next round sends the value. Training does not change. Costs a pass over the rank's validation data (or
     ``batches`` of it) per round. Logs ``fedce/error`` of the rank.

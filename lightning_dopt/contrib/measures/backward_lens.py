@@ -16,6 +16,10 @@ from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_ze
 class BackwardLens(Callback):
     """Reads the gradients of rank 0 through the unembedding, and prints the top tokens of each layer.
 
+    .. code-block:: python
+
+        Trainer(callbacks=[BackwardLens(every_n_steps=100, layers="*.mlp")])
+
     It watches the backward pass of the training itself, with accumulation that of the last batch, and sends nothing. The tokens
     are those of :meth:`lightning_dopt.contrib.measures.Lens.written`. They show training data.
 

@@ -77,6 +77,10 @@ class _OnCopy(Callback, ABC):
 class FlowSharpness(_OnCopy):
     """Logs ``flow/sharpness``: the largest eigenvalue of the Hessian where gradient flow from the present weights would end.
 
+    .. code-block:: python
+
+        Trainer(callbacks=[FlowSharpness(every_n_steps=1000)])
+
     ``flow/loss`` is the loss there, and ``flow/converged`` is 0 if ``steps`` did not suffice. Rank 0 measures on a copy of its
     replica while the others wait, so ``training_step`` must not communicate. Training does not change.
 
@@ -105,6 +109,10 @@ class FlowSharpness(_OnCopy):
 
 class Lojasiewicz(_OnCopy):
     """Fits ``|gradient| >= constant * (loss - minimum) ** exponent`` to all measurements so far, from the second one on.
+
+    .. code-block:: python
+
+        Trainer(callbacks=[Lojasiewicz(every_n_steps=20)])
 
     Logs ``lojasiewicz/exponent``, ``lojasiewicz/constant`` and ``lojasiewicz/path``, the length that gradient flow travels at
     most from the highest to the lowest measured loss. Rank 0 measures on a copy of its replica, in one backward pass, so

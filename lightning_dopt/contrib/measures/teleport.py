@@ -26,6 +26,10 @@ _TOLERANCE = 0.02
 class Teleport(Callback):
     """Moves the initial weights to others with the same loss and a larger gradient on the first batch.
 
+    .. code-block:: python
+
+        Trainer(callbacks=[Teleport("scaling")])
+
     It finds each ``nn.Linear``, activation, ``nn.Linear`` that follow each other in an ``nn.Sequential``, with the weights ``V``
     and ``U``. For one such pair after the other it takes ascent steps on the squared norm of the gradient, over an invertible
     matrix ``g``: the hidden activations become ``g h``, and ``U`` becomes ``U g^-1``. All ranks continue with the result of rank 0.

@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 
 from lightning_dopt.combine import Contribution
 from lightning_dopt.comm import plain
+from lightning_dopt.comm.hosting import LAUNCHER_FOLDER
 from lightning_dopt.compress import DGC, GrassRows
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.corrections import FrozenAdam
@@ -35,7 +36,8 @@ from lightning_dopt.lightning import (
 )
 from lightning_dopt.optim import RandomScaling
 from lightning_dopt.plan import Plan
-from lightning_dopt.processes.rendezvous import LAUNCHER_FOLDER, own_pace
+from lightning_dopt.processes.rendezvous import own_pace
+from lightning_dopt.strategies.base.clipping import clips_for
 from lightning_dopt.strategies.base.facts import refuse_unequal_facts, shared_facts
 from lightning_dopt.sync.schedules import QSR
 
@@ -145,7 +147,7 @@ def check_training(plan: Plan, inner: list[Optimizer], trainer: Any) -> None:
     """
     clip = trainer.gradient_clip_val
     clipping = ""
-    if clip:
+    if clip and not clips_for(trainer, plan):
         clipping = f"Trainer(gradient_clip_val={clip})"
     elif is_overridden("configure_gradient_clipping", trainer.lightning_module):
         clipping = "configure_gradient_clipping"
@@ -408,7 +410,7 @@ def check_directions(plan: Plan, inner: list[Optimizer], clipping: str, scaling:
     name = next((type(c).__name__ for c in plan.corrections if c.directs), None)
     if name is None:
         return
-    advice = "clip each rank's gradient before it is sent, with the option clip of the plan or ClipLocal(...)"
+    advice = "remove it, and clip the norm of each rank's gradient with the option clip of the plan or ClipLocal(...)"
     if clipping:
         raise RefusalError(f"{clipping}: would clip the steps of {name}; {advice}")
     if scaling:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
+from contextlib import ExitStack
 from typing import Any
 
 import torch.distributed as dist
@@ -13,6 +14,7 @@ from typing_extensions import override
 
 from lightning_dopt._utils import later
 from lightning_dopt._utils.names import plain_name
+from lightning_dopt._utils.patch import ignore, patch
 from lightning_dopt.comm import plain
 from lightning_dopt.comm.reminder import say
 from lightning_dopt.comm.world import World
@@ -29,6 +31,7 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.processes import rendezvous
 from lightning_dopt.processes.speeds import Speeds
 from lightning_dopt.strategies.base import checks
+from lightning_dopt.strategies.base.clipping import clips_for
 from lightning_dopt.strategies.base.loop import Loop, TrainerLoop
 from lightning_dopt.strategies.base.meter import Meter
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex, parameters_of
@@ -398,6 +401,7 @@ class PlanDriver(LoopDriver):
         plan: Plan | None = None,
     ) -> None:
         self.trainer = trainer
+        self._patches = ExitStack()
         self.automatic = trainer.lightning_module.automatic_optimization
         super().__init__(TrainerLoop(trainer), make, clock, step_seconds, watches, on_write, plan)
         self.meter.trainer = trainer
@@ -417,6 +421,13 @@ class PlanDriver(LoopDriver):
         checks.refuse_schedulers(plan, self.trainer.lr_scheduler_configs)
         check_two_passes(self.engine, self.module, self.trainer)
         checks.check_training(plan, self.index.optimizers, self.trainer)
+        if clips_for(self.trainer, plan):
+            self._patches.callback(patch(self.trainer.precision_plugin, clip_gradients=ignore))
+
+    @override
+    def close(self) -> None:
+        self._patches.close()
+        super().close()
 
     def warn(self) -> None:
         """Warn at the start of training if the run is known to be too short for the plan."""

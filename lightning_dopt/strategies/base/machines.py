@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from lightning_dopt.comm import plain, relayed
+from lightning_dopt.comm import hosting, plain
 from lightning_dopt.plan import Plan
 
 
@@ -21,7 +21,7 @@ def ranks_per_machine() -> int:
 def are_numbered() -> bool:
     """Return whether a launcher has said which ranks share a machine. Otherwise they count as one machine. Collective."""
     has_number = "LOCAL_RANK" in os.environ or "SLURM_LOCALID" in os.environ
-    return all(plain.all_gather(has_number or relayed.is_active()))
+    return all(plain.all_gather(has_number or hosting.current().relay is not None))
 
 
 def crosses_by_gloo(plan: Plan, world_size: int) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import Mapping
 from difflib import get_close_matches
@@ -10,6 +11,7 @@ from typing import Any
 import torch.distributed as dist
 
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.strategies.base import ddp_options
 
 
 def refuse_unknown(cls: type, options: Mapping[str, Any]) -> None:
@@ -29,6 +31,23 @@ def refuse_unknown(cls: type, options: Mapping[str, Any]) -> None:
         if similar:
             advice = f"did you mean {similar[0]!r}?"
         raise TypeError(f"{cls.__name__}({name}={value!r}): no such option; {advice}")
+
+
+def without_options_of_ddp(cls: type, options: dict[str, Any]) -> dict[str, Any]:
+    """Translate, drop or refuse those options of ``DDPStrategy`` that a class lacks."""
+    known = options_of(cls)
+    return options if known is None else ddp_options.translated(cls.__name__, known, options)
+
+
+def accept_options_of_ddp(cls: Any) -> None:
+    """Let a constructor do that. In its signature, they would fill every help text and saved configuration."""
+    init = cls.__init__
+
+    @functools.wraps(init)
+    def wrapper(self: Any, *args: Any, **options: Any) -> None:
+        init(self, *args, **without_options_of_ddp(cls, options))
+
+    cls.__init__ = wrapper
 
 
 def options_of(cls: type) -> set[str] | None:

@@ -13,27 +13,31 @@ from typing import Any, TypeVar
 import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
-from typing_extensions import override
+from typing_extensions import Self, override
 
 from lightning_dopt._utils.checks import check_duration
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.checkpoints.rank_files import RankFiles
-from lightning_dopt.comm import groups, outside, plain, relayed, single
+from lightning_dopt.comm import groups, hosting, outside, plain, single
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.waits import Waiting
-from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import TrainerFn, TrainerStatus, _private, rank_zero_info
-from lightning_dopt.processes import devices, failure, hosted_nodes, launcher, rendezvous
+from lightning_dopt.processes import devices, failure, rendezvous
 from lightning_dopt.processes.hangs import Hangs
 from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.processes.watch import Watch
-from lightning_dopt.strategies.base.checks import refuse_hosted_run, refuse_unequal_loaders
+from lightning_dopt.strategies.base.checks import refuse_unequal_loaders
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.flags import FlagExchange, PendingStop
 from lightning_dopt.strategies.base.gain import Gain
 from lightning_dopt.strategies.base.meter import log_total
-from lightning_dopt.strategies.base.options import check_backend, refuse_unknown
+from lightning_dopt.strategies.base.options import (
+    accept_options_of_ddp,
+    check_backend,
+    refuse_unknown,
+    without_options_of_ddp,
+)
 from lightning_dopt.strategies.base.pickling import unused_state
 from lightning_dopt.strategies.base.weight_copies import State
 from lightning_dopt.strategies.base.written import WrittenWeights
@@ -64,6 +68,8 @@ class BaseStrategy(RankFiles):
     """Whether ranks take their optimizer steps independently, so that they share no step number."""
     divides_loss = False
     """Whether a training step is no single loss of the whole network: it runs in stages, or has two levels."""
+    divides_samples = False
+    """Whether several ranks compute parts of each sample."""
     _joins_hosted_runs = False
     _can_be_single = False
     """Whether one rank takes the group of :mod:`lightning_dopt.comm.single`."""
@@ -91,11 +97,12 @@ class BaseStrategy(RankFiles):
         self._of_lightning = sorted(vars(self).keys() - own)
         _private.let_choose_checkpoints(RankFiles)
 
-    def __new__(cls, *args: Any, **options: Any) -> Any:
+    def __new__(cls, *args: Any, **options: Any) -> Self:
         """Refuse unknown options under the name of the class that the user has called.
 
         Python itself would name the base class to which a strategy hands its ``**options``.
         """
+        options = without_options_of_ddp(cls, options)
         refuse_unknown(cls, options)
         replacement = cls._replacement(*args, **options)
         if replacement is not None:
@@ -106,11 +113,13 @@ class BaseStrategy(RankFiles):
     update_wrapper(__new__, __init__, assigned=("__annotations__",))
 
     def __init_subclass__(cls, **keywords: Any) -> None:
-        """Keep ``inspect`` from showing the options of this class for a subclass that inherits another ``__init__``."""
+        """Accept DDP's options. Keep ``inspect`` from showing this class's for a subclass that inherits another ``__init__``."""
         super().__init_subclass__(**keywords)
         cls.__signature__ = None
         if "__init__" not in vars(cls):
             cls.__signature__ = inspect.signature(partial(cls.__init__, None))  # type: ignore[arg-type]
+        elif cls.__module__.startswith("lightning_dopt."):
+            accept_options_of_ddp(cls)
 
     @classmethod
     def _replacement(cls, *args: Any, **options: Any) -> Any:
@@ -168,8 +177,7 @@ class BaseStrategy(RankFiles):
         """Refuse devices that cannot communicate. Called when the Trainer is made, before any process starts."""
         devices.refuse_devices(type(self).__name__, self.parallel_devices, can_be_single=self._can_be_single)
         devices.take_gloo_without_nccl(self)
-        if not self._joins_hosted_runs and not self._why_not_relayed():
-            hosted_nodes.take_place(self)
+        hosting.current().take_place(self)
         super().set_world_ranks()  # type: ignore[misc]
 
     def _why_not_relayed(self) -> str:
@@ -177,20 +185,6 @@ class BaseStrategy(RankFiles):
         if self.tolerant:
             return "on_lost_peer='continue' has no effect, since all fixed ranks restart if one fails"
         return ""
-
-    def _enter_hosted_run(self) -> None:
-        """Under a launcher, connect to the ranks of the other machines. Refuse a fit that would train alone."""
-        name = type(self).__name__
-        is_fit = self._trainer.state.fn == TrainerFn.FITTING
-        if hosted_nodes.has_place(self):
-            hosted_nodes.connect(self, self.timeout)
-            if is_fit:
-                hosted_nodes.prepare_fit(self._trainer)
-        elif relayed.is_active():
-            raise RefusalError(f"{name}: cannot follow a strategy with fixed ranks in the same hosted run")
-        elif is_fit and not self._joins_hosted_runs:
-            reason = self._why_not_relayed()
-            refuse_hosted_run(name, f"{reason}; " if reason else hosted_nodes.why_no_place())
 
     @override
     def setup_environment(self) -> None:
@@ -202,7 +196,7 @@ class BaseStrategy(RankFiles):
         """
         if self._unused is None and self._of_lightning:
             self._unused = unused_state(self, self._of_lightning)
-        self._enter_hosted_run()
+        hosting.current().enter(self)
         failure.warn_of_stale_addresses()
         self.set_world_ranks()
         if self._can_be_single and self.world_size == 1:
@@ -368,8 +362,7 @@ class BaseStrategy(RankFiles):
     @override
     def on_exception(self, exception: BaseException) -> None:
         """Note the error for other ranks, unless all have agreed to stop."""
-        if hosted_nodes.has_place(self):
-            launcher.failed(exception)
+        hosting.current().failed(self, exception)
         agreed_to_stop = self._signal is not None and self._signal.agreed
         if self._watch is not None and not agreed_to_stop:
             self._watch.failed(exception, self._step)

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
 from datetime import timedelta
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from typing_extensions import override
 
+from lightning_dopt._utils.hints import Unpack
 from lightning_dopt.comm.link import Link
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import Engine
@@ -27,6 +28,9 @@ from lightning_dopt.lightning import (
 )
 from lightning_dopt.strategies.base.checks import warn_of_skipped_hooks
 from lightning_dopt.strategies.base.collectives import StartMethod
+from lightning_dopt.strategies.base.keywords import (
+    FixedRankOptions,
+)
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.base.two_passes import muted
 from lightning_dopt.strategies.bilevel import runtime as bilevel
@@ -36,7 +40,6 @@ from lightning_dopt.strategies.bilevel.runtime.engine import BilevelEngine, chec
 from lightning_dopt.strategies.bilevel.runtime.level import Level, LevelName
 from lightning_dopt.strategies.bilevel.runtime.losses import Losses
 from lightning_dopt.strategies.bilevel.runtime.plan import BilevelPlan, Sweep
-from lightning_dopt.strategies.named import HALF_HOUR, BufferPolicy, Evaluate
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.topology.base import Topology
 
@@ -76,13 +79,13 @@ class BilevelStrategy(ReplicaStrategy):
     def __init__(
         self,
         plan: BilevelPlan,
-        evaluate: Evaluate = "consensus",
-        buffers: BufferPolicy = "average",
+        evaluate: Literal["consensus", "local"] = "consensus",
+        buffers: Literal["average", "local"] = "average",
         offload: bool = False,
         measure_every: int = 0,
         link: Link | None = None,
         link_step_seconds: float | None = None,
-        timeout: timedelta | float = HALF_HOUR,
+        timeout: timedelta | float = timedelta(minutes=30),
         process_group_backend: str | None = None,
         start_method: StartMethod = "popen",
         *,
@@ -212,6 +215,12 @@ class BilevelStrategy(ReplicaStrategy):
             return module.lower_loss(batch)
 
 
+class _BilevelOptions(FixedRankOptions, total=False):
+    evaluate: Literal["consensus", "local"]
+    offload: bool
+    link: Link | None
+
+
 class DSOBAStrategy(BilevelStrategy):
     """D-SOBA: gossip at all levels of a :class:`BilevelModule`. See :func:`lightning_dopt.strategies.bilevel.runtime.dsoba`.
 
@@ -239,7 +248,7 @@ class DSOBAStrategy(BilevelStrategy):
         delta: float = 1e-2,
         difference: Difference = "central",
         auxiliary_lr: float | None = None,
-        **options: Any,
+        **options: Unpack[_BilevelOptions],
     ) -> None:
         super().__init__(
             bilevel.dsoba(topology, order, theta, codec, sync_every, sweep, delta, difference, auxiliary_lr), **options
@@ -280,7 +289,7 @@ class SparkleStrategy(BilevelStrategy):
         delta: float = 1e-2,
         difference: Difference = "central",
         auxiliary_lr: float | None = None,
-        **options: Any,
+        **options: Unpack[_BilevelOptions],
     ) -> None:
         plan = bilevel.sparkle(
             topology,

@@ -2,11 +2,30 @@
 
 from __future__ import annotations
 
-from typing import Any
+from datetime import timedelta
+from typing import Literal
 
 from lightning_dopt import plans
+from lightning_dopt._utils.hints import OrName, Unpack
 from lightning_dopt.compress.base import Codec
+from lightning_dopt.strategies.base.keywords import (
+    CommonOptions,
+)
+from lightning_dopt.strategies.elastic.runtime import Missed
 from lightning_dopt.strategies.elastic.strategy import ElasticStrategy
+
+
+class _ElasticOptions(CommonOptions, total=False):
+    workers: int | None
+    worker: int | None
+    lighthouse: str | None
+    min_workers: int
+    on_missed_round: Missed
+    joiner_optimizer: Literal["peer", "fresh"]
+    start_timeout: timedelta | float
+    evaluate: Literal["consensus", "local"]
+    offload: bool
+    clock: int
 
 
 class ElasticDiLoCoStrategy(ElasticStrategy):
@@ -27,7 +46,7 @@ class ElasticDiLoCoStrategy(ElasticStrategy):
         outer_lr: float = 0.7,
         outer_momentum: float = 0.9,
         nesterov: bool = True,
-        codec: Codec | None = None,
-        **options: Any,
+        codec: OrName[Codec] | None = None,
+        **options: Unpack[_ElasticOptions],
     ) -> None:
         super().__init__(plan=plans.diloco(sync_every, outer_lr, outer_momentum, nesterov, codec), **options)

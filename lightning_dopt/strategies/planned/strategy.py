@@ -12,11 +12,15 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
+from lightning_dopt._utils.hints import Unpack
 from lightning_dopt.comm import Link, plain
 from lightning_dopt.engine.late import check_late
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, TrainerFn, rank_zero_info, rank_zero_warn
 from lightning_dopt.strategies.base.checks import warn_of_averages
+from lightning_dopt.strategies.base.keywords import (
+    PlannedOptions,
+)
 from lightning_dopt.strategies.planned import facts
 from lightning_dopt.strategies.planned.planner import Candidate, Choice, Workload, evidence, report
 from lightning_dopt.strategies.planned.planner.choice import WORTH, Prefer, check_preferences, choose_for
@@ -79,7 +83,7 @@ class PlannedStrategy(ReplicaStrategy):
         *,
         pretrained: bool | None = None,
         evaluate: Literal["auto", "consensus", "anchor", "local"] = "auto",
-        **options: Any,
+        **options: Unpack[PlannedOptions],
     ) -> None:
         check_preferences("PlannedStrategy", prefer, max_loss)
         self.prefer, self.max_loss = prefer, max_loss

@@ -41,6 +41,7 @@ from lightning_dopt.strategies.base.checks import (
     refuse_unequal_ranks,
     warn_of_averages,
 )
+from lightning_dopt.strategies.base.clipping import with_clipping_of
 from lightning_dopt.strategies.base.collectives import Collectives, StartMethod
 from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.driver import make_engine
@@ -279,7 +280,8 @@ class ReplicaStrategy(Collectives):
         self.plan = self._replicas.arrange(self.plan, self.num_nodes, per_machine, module, begun)
 
     def _settle_plan(self, module: LightningModule) -> None:
-        """Fill in what the plan leaves to the machines, the data and the model. Collective."""
+        """Fill in what the plan leaves to the Trainer, the machines, the data and the model. Collective."""
+        self.plan = with_clipping_of(self._trainer, self.plan)
         self._arrange(module)
         if self._replicas.notice:
             rank_zero_info(f"{self._name_in_notices}: {self._replicas.notice}")

@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from lightning_dopt import plans
 from lightning_dopt._utils.checks import check_int
+from lightning_dopt._utils.hints import Unpack
 from lightning_dopt._utils.part import as_part
 from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.compress.base import Compressor
@@ -18,6 +19,9 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.strategies.base.inputs import agree_on_inputs
+from lightning_dopt.strategies.base.keywords import (
+    OptionsButWithin,
+)
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sequence_parallel.runtime import SequenceSplit
 from lightning_dopt.topology import Sites
@@ -53,6 +57,7 @@ class SequenceParallelStrategy(ReplicaStrategy):
             first step.
     """
 
+    divides_samples = True
     _takes_within = False
 
     def __init__(
@@ -62,7 +67,7 @@ class SequenceParallelStrategy(ReplicaStrategy):
         between: Plan | str | None = None,
         *,
         blocks: str | None = None,
-        **options: Any,
+        **options: Unpack[OptionsButWithin],
     ) -> None:
         name = type(self).__name__
         self.size = check_int(name, "size", size, 2)
@@ -70,7 +75,7 @@ class SequenceParallelStrategy(ReplicaStrategy):
         self.blocks = blocks
         usual = inspect.signature(ReplicaStrategy.__init__).parameters
         for option in _ALONE:
-            if options.pop(option, usual[option].default) != usual[option].default:
+            if options.pop(option, usual[option].default) != usual[option].default:  # type: ignore[misc]
                 raise RefusalError(
                     f"{name}({option}=...): ranks of a group need each other in every step; use between="
                 )

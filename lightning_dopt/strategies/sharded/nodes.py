@@ -21,6 +21,7 @@ from lightning_dopt.engine import equal
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, _private
 from lightning_dopt.plan import Plan
+from lightning_dopt.strategies.base.clipping import with_clipping_of
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.sharded.runtime._private import reshard
@@ -88,6 +89,7 @@ class NodeReplicas:
         with torch.no_grad():
             shards = [local(p) for p in module.parameters()]
         equal.share(shards, dist.get_global_rank(group, 0), group)
+        self.plan = with_clipping_of(trainer, self.plan)
         driver = PlanDriver(trainer, partial(self._make_engine, module, world), watches=False)
         driver.check()
         return driver

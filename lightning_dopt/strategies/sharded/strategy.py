@@ -40,7 +40,7 @@ from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
 from lightning_dopt.strategies.base.meter import log_ledger
 from lightning_dopt.strategies.base.whole import around_loops, wait_for_all
-from lightning_dopt.strategies.sharded import _lightning, folders, guards, start
+from lightning_dopt.strategies.sharded import _lightning, guards, start
 from lightning_dopt.strategies.sharded.checkpoints import ShardedCheckpoints
 from lightning_dopt.strategies.sharded.experts.split import ExpertSplit, refuse_other_sharding, shard_experts
 from lightning_dopt.strategies.sharded.indexing import allow_indexing
@@ -60,8 +60,6 @@ from lightning_dopt.strategies.sharded.splits import check_split, refuse_gatheri
 from lightning_dopt.strategies.sharded.steps import ShardedSteps
 from lightning_dopt.strategies.sharded.tensor import TensorGroups
 from lightning_dopt.strategies.sharded.wrapping import SHARDED_HERE, AfterForward, refuse_mixed_dtypes, shard
-
-folders.let_modules_load_folders()
 
 
 class ShardedStrategy(ShardedSteps, ModelParallelStrategy):

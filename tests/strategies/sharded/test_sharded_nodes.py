@@ -199,7 +199,7 @@ def test_refused_before_processes_start(options: dict[str, Any], message: str) -
 
 
 def test_clipping_and_accumulation() -> None:
-    """With an exact average between nodes they are those of a model sharded over all ranks; the step of signs refuses clipping."""
+    """With an exact average between nodes they are those of a model sharded over all ranks; DeMo clips before it sends."""
     options = {"accumulate_grad_batches": 2, "gradient_clip_val": 0.3}
 
     def job(rank: int) -> tuple[Tensor, Tensor, str]:
@@ -207,7 +207,9 @@ def test_clipping_and_accumulation() -> None:
             fitted(s, seed=0, **options)[0] for s in (ShardedStrategy(wrap=["Linear"]), between(PLANS["exact"]))
         )
         with pytest.raises(ValueError, match="would clip the steps of SignStep") as caught:
-            fitted(between("demo"), gradient_clip_val=1.0)
+            fitted(between("demo"), gradient_clip_val=1.0, gradient_clip_algorithm="value")
+        by_trainer = fitted(between("demo"), seed=0, gradient_clip_val=0.01)[0]
+        assert torch.equal(whole(by_trainer), whole(fitted(between(plans.demo(clip=0.01)), seed=0)[0]))
         return whole(one), whole(two), str(caught.value)
 
     for one, two, refusal in on_ranks(job, 4):

@@ -1,0 +1,98 @@
+"""Gossip: each rank averages with a few neighbors, and never with all.
+
+The methods are in ``plans/gossip.py``. ``topology/`` says who the neighbors are, ``combine/`` how their weights are mixed, and
+``corrections/`` what removes the bias of non-IID data. Gossip without a common step is in ``asynchronous/``.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from lightning_dopt import plans
+from lightning_dopt._utils.hints import OrName, Unpack
+from lightning_dopt.compress.base import Codec
+from lightning_dopt.corrections import Correction
+from lightning_dopt.plans.gossip import CorrectionName, Order
+from lightning_dopt.strategies.base.keywords import (
+    ReplicaOptions,
+)
+from lightning_dopt.strategies.replica import ReplicaStrategy
+from lightning_dopt.topology import NodeRule, UndirectedGraph
+from lightning_dopt.topology.base import Topology
+
+
+class GossipStrategy(ReplicaStrategy):
+    """Decentralized SGD: average with a few neighbors in every step, never with all ranks.
+
+    .. code-block:: python
+
+        strategy = GossipStrategy(Ring(), correction="gradient_tracking")
+        trainer = Trainer(devices=8, max_steps=1000, strategy=strategy)
+        trainer.fit(module, data)
+
+    Args:
+        topology: With whom a rank exchanges, such as ``Ring()``; ``None`` means ``OnePeerExponential()``, one neighbor per step.
+        codec: Packs what is sent, such as ``Int8()``; a lossy compressor is wrapped in ``Difference``. ``None`` sends float32.
+        correction: Removes the bias of non-IID data: ``"exact_diffusion"`` or ``"gradient_tracking"``; ``"none"`` does not.
+        order: ``"atc"`` averages after the optimizer step, ``"cta"`` before the forward pass, ``"awc"`` while computing;
+            ``None`` is what suits the correction. ``"auto"`` is the same, but ``"awc"`` on several machines without a correction.
+            ``strategy="gossip"`` sets it, and ``within="auto"``.
+        sync_every: Optimizer steps between two averages, at least 1.
+        rounds: Exchanges with neighbors per average, at least 1; more bring replicas closer together and send more.
+        **options: Those of :class:`ReplicaStrategy`, except ``plan``.
+
+    See :func:`lightning_dopt.plans.gossip` for the sources.
+    """
+
+    def __init__(
+        self,
+        topology: OrName[Topology] | None = None,
+        codec: OrName[Codec] | None = None,
+        correction: CorrectionName | Correction = "none",
+        order: Literal["atc", "cta", "awc", "auto"] | None = None,
+        sync_every: int = 1,
+        rounds: int = 1,
+        **options: Unpack[ReplicaOptions],
+    ) -> None:
+        plan = plans.gossip(topology, codec, correction, None if order == "auto" else order, sync_every, rounds)
+        super().__init__(plan=plan, **options)
+        if order == "auto":
+            self._replicas.overlaps = True
+
+
+class WeightedGossipStrategy(ReplicaStrategy):
+    """Gossip in which each rank counts in proportion to the size of its data.
+
+    .. code-block:: python
+
+        strategy = WeightedGossipStrategy(Ring())
+        trainer = Trainer(devices=8, max_steps=1000, strategy=strategy)
+        trainer.fit(module, data)  # prints the weights, and the topology that suits them
+
+    Args:
+        topology: An undirected graph; ``None`` means the ring.
+        shares: One positive weight for each rank, summing to one. Without ``shares`` and ``counts``, the examples of each rank
+            are counted when a fit starts. A resumed run keeps its weights.
+        counts: Instead of ``shares``, one positive integer for each rank.
+        weighting: ``"row_stochastic"`` puts the weights into the mixing matrix, and ``"loss"`` into the losses.
+        rule: How the matrix is computed; see :class:`~lightning_dopt.topology.NodeWeighted`.
+        correction: As for :class:`GossipStrategy`.
+        order: ``"atc"``, ``"cta"`` or ``"awc"``, as for :class:`GossipStrategy`.
+        **options: Those of :class:`ReplicaStrategy`, except ``plan``.
+
+    See :func:`lightning_dopt.plans.weighted_gossip` for the source.
+    """
+
+    def __init__(
+        self,
+        topology: OrName[UndirectedGraph] | None = None,
+        shares: list[float] | None = None,
+        counts: list[int] | None = None,
+        weighting: Literal["row_stochastic", "loss"] = "row_stochastic",
+        rule: NodeRule = "metropolis",
+        correction: CorrectionName = "none",
+        order: Order | None = None,
+        **options: Unpack[ReplicaOptions],
+    ) -> None:
+        plan = plans.weighted_gossip(topology, shares, counts, weighting, rule, correction, order)
+        super().__init__(plan=plan, **options)
