@@ -304,9 +304,7 @@ class SimulatedWorld(World):
         def finish(operation: _Operation) -> dict[int, Tensor]:
             # The messages are copied, since a rank may reuse its buffers once it has its own result.
             if operation.result is None:
-                operation.result = {
-                    j: {k: t.clone() for k, t in sent.items()} for j, (sent, _) in operation.inputs.items()
-                }
+                operation.result = {j: _copied_once(sent) for j, (sent, _) in operation.inputs.items()}
             got = {}
             for j, length in sorted(receive.items()):
                 if j not in operation.inputs:
@@ -337,6 +335,13 @@ class SimulatedWorld(World):
             SyncError: it has to wait; run the coroutines of all ranks with :func:`lockstep`.
         """
         return lockstep([comm])[0]
+
+
+def _copied_once(sent: Mapping[int, Tensor]) -> dict[int, Tensor]:
+    """Copy the messages of a rank. Receivers only read them, so those of one message share its copy."""
+    different = {id(message): message for message in sent.values()}
+    copies = {key: message.clone() for key, message in different.items()}
+    return {receiver: copies[id(message)] for receiver, message in sent.items()}
 
 
 class _RankArrival(NamedTuple):

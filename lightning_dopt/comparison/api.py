@@ -2,34 +2,39 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Executor
+from contextlib import ExitStack
 from functools import partial
-from inspect import signature
 from pathlib import Path
-from typing import Any, Literal, get_args
+from typing import Any, Literal
 
+import torch
 import torch.distributed as dist
+from torch import Tensor
 from torch.utils.data import DataLoader
 
-from lightning_dopt._utils.checks import check_choice, check_float, check_int, did_you_mean
+from lightning_dopt._utils.checks import check_choice, check_int
 from lightning_dopt.checkpoints.rng import RandomStream
 from lightning_dopt.comm import Link
+from lightning_dopt.comparison import arguments
 from lightning_dopt.comparison.budget import Budget
+from lightning_dopt.comparison.executors import Processes
 from lightning_dopt.comparison.fingerprint import Fingerprint
-from lightning_dopt.comparison.methods import Method, only_runs_plan, strategies_of
+from lightning_dopt.comparison.methods import Method, named, only_runs_plan, strategy_of, with_options
 from lightning_dopt.comparison.notes import COUNTS, notes
 from lightning_dopt.comparison.output import Comparison
-from lightning_dopt.comparison.preparation import prepare, task_hash
-from lightning_dopt.comparison.real_rank import RESERVED
+from lightning_dopt.comparison.preparation import prepare, task_hash, with_own_data
 from lightning_dopt.comparison.records import Records
-from lightning_dopt.comparison.results import Setting, Sweep
-from lightning_dopt.comparison.runs import LOSS, Runs
+from lightning_dopt.comparison.results import Grid, Setting, Sweep
+from lightning_dopt.comparison.runs import LOSS, Runs, Target, variant
 from lightning_dopt.comparison.task import Loaders, Task
-from lightning_dopt.comparison.tuning import TuningWarning, distinct, listed_seeds, sweep
+from lightning_dopt.comparison.tuning import TuningWarning, grids_of, listed_seeds, settings_of, sweep
 from lightning_dopt.data.module import Partition
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import LightningDataModule, LightningModule, Trainer
+from lightning_dopt.lightning import LightningDataModule, LightningModule
 from lightning_dopt.processes import launcher
 
 LINK = Link(mbit=20, ms=25)
@@ -37,11 +42,11 @@ LINK = Link(mbit=20, ms=25)
 
 def compare(
     module: Callable[..., LightningModule] | LightningModule,
-    data: LightningDataModule | tuple[DataLoader, DataLoader] | None,
-    methods: Mapping[str, Method] | Sequence[str],
+    data: LightningDataModule | tuple[DataLoader, ...] | None,
+    methods: Mapping[str, Method | Callable[..., Method]] | Sequence[str],
     *,
     ranks: int = 8,
-    partition: Partition | None = None,
+    partition: Partition | Sequence[Sequence[int] | Tensor] | None = None,
     alpha: float | None = None,
     lr: Sequence[float] | None = None,
     seeds: int | Sequence[int] = 3,
@@ -59,6 +64,15 @@ def compare(
     real: bool = False,
     folder: str | Path | None = None,
     progress: bool = True,
+    rounds: int | None = None,
+    epochs: int | None = None,
+    local_epochs: int | Sequence[int] | None = None,
+    target: float | None = None,
+    test: bool = False,
+    tune: Mapping[str, Grid] | None = None,
+    device: str | torch.device | None = None,
+    jobs: int = 1,
+    executor: Executor | None = None,
 ) -> Comparison:
     """Train a module with several methods, tune each on the same learning rates, and return means and spreads over seeds.
 
@@ -68,21 +82,22 @@ def compare(
     Args:
         module: A class or function that creates the module, and takes ``lr`` or ``learning_rate``. A module itself is copied,
             and its attribute of that name is set.
-        data: A data module, or the loaders for training and validation; ``None`` if the module has the loaders.
+        data: A data module, or the loaders for training, validation and perhaps test; ``None`` if the module has the loaders.
         methods: Plans, strategies or their names, by their names in the table; or a list of names.
         ranks: World size.
-        partition: How the training data are divided; see :class:`~lightning_dopt.data.PartitionedDataModule`. ``None`` is
-            ``"iid"``, unless the data divide themselves.
+        partition: How the training data are divided; see :class:`~lightning_dopt.data.PartitionedDataModule`. Or the indices of
+            each rank's samples. ``None`` is ``"iid"``, unless each rank loads its own samples.
         alpha: Concentration of ``"dirichlet"``, by default 0.5.
         lr: The learning rates to try; ``None`` keeps the module's.
-        seeds: The seeds, or their number. They decide the first weights, the partition and the batches.
+        seeds: The seeds, or their number. They decide the first weights, the partition, the batches and the plan's draws.
         tuning_seeds: Try all learning rates with only so many of the seeds, and the best one with all.
         steps: Budget in optimizer steps. Of several budgets, the first that is spent ends a run.
         bytes: Budget in bytes per rank.
         seconds: Budget in seconds on the link.
         link: The link of each rank.
         step_seconds: The time that one step computes.
-        count: ``"sent"`` counts all payload that leaves a rank. ``"upload"`` counts each of its messages once, as papers do.
+        count: ``"sent"`` counts each copy for a neighbor, and a global mean as an upload and a download. ``"upload"`` counts
+            each message of a rank once, as papers do.
         metric: A name that the validation logs; by default its loss.
         mode: Whether the smallest or the largest metric is the best. A metric that is no loss needs it.
         validations: Number of points of a curve.
@@ -91,126 +106,130 @@ def compare(
         folder: Gets the files of :meth:`Comparison.save`, and each finished run. A later call repeats only the runs that are
             missing, or for which code, data or arguments have changed.
         progress: Print a line for each run to the standard error.
+        rounds: Budget in rounds of communication.
+        epochs: Budget in passes over the training data.
+        local_epochs: Passes of each rank over its own samples in a round, or one number for each. It replaces ``sync_every``.
+        target: Validate after each round, end a run once its metric has reached this value, and judge it by its rounds.
+        test: After the last step, also run ``validation_step`` on the test data, which choose nothing. Three loaders imply it.
+        tune: Further options to try, by method, such as ``{"diloco": {"outer_lr": [0.4, 0.7]}}``. Such a method is the name of
+            a plan, or a function of these options.
+        device: The one device of all simulated ranks, such as ``"cuda"``. By default it is the CPU, unless ``trainer`` names a GPU.
+        jobs: The number of runs at a time, each in a process of this machine.
+        executor: Runs them instead, such as :class:`~lightning_dopt.comparison.RayExecutor`.
 
     Raises:
         ValueError: a bad argument, or a method that does not suit the module.
     """
     if dist.is_initialized() or dist.is_torchelastic_launched() or launcher.is_launched():
         raise RefusalError("compare: starts its own ranks; call it in a single process, without a process group")
+    check_int("compare", "ranks", ranks, 2)
+    trainer = trainer or {}
+    source = arguments.data_of(data, test)
     task = Task(
-        module, _data(data), ranks, partition, _alpha(partition, alpha), link, step_seconds, validations, trainer or {}
+        module,
+        source,
+        ranks,
+        arguments.partition_of(partition, ranks),
+        arguments.alpha_of(partition, alpha),
+        link,
+        step_seconds,
+        validations if target is None else sys.maxsize,
+        trainer,
+        arguments.local_epochs_of(local_epochs, ranks, real),
+        test or (isinstance(source, Loaders) and source.test is not None),
+        arguments.device_of(device, trainer),
     )
-    _check(task)
+    arguments.check(task)
     check_choice("compare", "count", count, COUNTS)
-    grid = {} if lr is None else {"lr": _rates(lr)}
-    runs = Runs(
-        task, strategies_of(methods, link, step_seconds), Budget(steps, bytes, seconds), metric, count, progress
-    )
-    if real:
-        runs.real.update(runs.strategies)
     if tuning_seeds is not None:
         check_int("compare", "tuning_seeds", tuning_seeds, 1)
-    options = {"seeds": listed_seeds("compare", seeds), "tuning_seeds": tuning_seeds, "mode": _mode(metric, mode)}
+    grid = {} if lr is None else {"lr": arguments.rates_of(lr)}
+    smallest = min(grid.get("lr", ()), default=None)
+    budget = Budget(steps, bytes, seconds, rounds, epochs)
+    options: dict[str, Any] = {"seeds": listed_seeds("compare", seeds), "tuning_seeds": tuning_seeds, "own_axes": tune}
+    options |= _judge(task, metric, arguments.mode_of(metric, mode), target)
     place = None if folder is None else Path(folder).expanduser()
-    with RandomStream().active():  # the caller's generators stay as they are
-        swept = _sweep(runs, grid, place, options)
+    with RandomStream().active(), ExitStack() as stack:  # the caller's generators stay as they are
+        options["executor"] = _executor(jobs, executor, stack)
+        reason = prepare(task, smallest)
+        strategies = _strategies(task, smallest, named(methods), tune or {})
+        if not reason:
+            task = with_own_data(task, smallest)
+        runs = Runs(task, strategies, budget, metric, count, progress, options.get("score"))
+        if real:
+            runs.real.update(strategies)
+        for method in strategies if reason else ():
+            runs.use_real_ranks(method, reason)
+        swept = _sweep(runs, list(methods), grid, place, options)
     _warn_of_unused_lr(swept)
-    result = Comparison(**vars(swept), notes=list(notes(runs, swept)))
-    for name, strategy in runs.strategies.items():
+    best = {method: strategies[variant(method, swept.best(method))] for method in swept.grids}
+    result = Comparison(**vars(swept), notes=list(notes(runs, best, swept)))
+    for name, strategy in best.items():
         result.descriptions[name] = repr(strategy.plan) if only_runs_plan(strategy) else type(strategy).__name__
     if place is not None:
         result.save(place)
     return result
 
 
-def _sweep(runs: Runs, grid: dict[str, list[float]], folder: Path | None, options: dict[str, Any]) -> Sweep:
+def _strategies(task: Task, lr: float | None, methods: Mapping[str, Any], tune: Mapping[str, Grid]) -> dict[str, Any]:
+    """Return a strategy for each method and each setting of its tuned options."""
+    module = task.make_module(lr, 0)
+    strategies = {}
+    for name, axes in grids_of(list(methods), {}, tune).items():
+        for options in settings_of(axes):
+            method = with_options(name, methods[name], options)
+            strategies[variant(name, options)] = strategy_of(name, method, module, task.link, task.step_seconds)
+    return strategies
+
+
+def _judge(task: Task, metric: str, mode: str, target: float | None) -> dict[str, Any]:
+    """Return the options by which the sweep ranks its runs."""
+    if target is None:
+        return {"metric": metric, "mode": mode}
+    if task.test:
+        raise RefusalError("compare(target=...): judges a run by its rounds, so it needs no test data; leave them out")
+    return {"metric": metric, "mode": "min", "score": Target(metric, float(target), mode)}
+
+
+def _executor(jobs: int, executor: Executor | None, stack: ExitStack) -> Executor | None:
+    if check_int("compare", "jobs", jobs, 1) == 1:
+        return executor
+    if executor is not None:
+        raise RefusalError(f"compare(jobs={jobs}): the executor has its own workers; leave one of them out")
+    processes = Processes(jobs)
+    stack.callback(processes.shutdown, cancel_futures=True)
+    return processes
+
+
+def _sweep(runs: Runs, methods: list[str], grid: Grid, folder: Path | None, options: dict[str, Any]) -> Sweep:
     smallest = min(grid.get("lr", ()), default=None)
-    if reason := prepare(runs.task, smallest):
+    if folder is None:
         for method in runs.strategies:
-            runs.use_real_ranks(method, reason)
-    stored = None
-    depends_on = None
-    if folder is not None:
-        stored = folder / "runs"
-        depends_on = _dependencies(runs, task_hash(runs.task, smallest, folder), grid.get("lr", [None]))
+            runs.set_steps(method, smallest, None)
+        return sweep(runs.curve, methods, grid, progress=runs.progress, **options)
+
+    # All is hashed now, since runs may fill caches.
+    of_task = task_hash(runs.task, smallest, folder)
+    modules = {lr: str(Fingerprint(runs.task.make_module(lr, 0))) for lr in grid.get("lr", [None])}
+    of_method = {name: str(Fingerprint(each, name in runs.real)) for name, each in runs.strategies.items()}
+
+    def of_run(method: str, setting: Setting) -> list[Any]:
+        name = variant(method, setting)
+        shared = [of_task, runs.budget, runs.count, repr(runs.target)]
+        return [*shared, modules[setting.get("lr")], of_method[name], runs.steps.get(name)]
+
+    stored = folder / "runs"
     for method in runs.strategies:
-        records = None
-        if stored is not None and depends_on is not None:
-            records = Records(stored, method, depends_on(method))
-        runs.set_steps(method, smallest, records)
-    options |= {"metric": runs.metric, "progress": runs.progress, "folder": stored, "depends_on": depends_on}
-    return sweep(runs.curve, runs.strategies, grid, **options)
-
-
-def _dependencies(runs: Runs, of_task: str, rates: Sequence[float | None]) -> Callable[[str], Any]:
-    """Return the ``depends_on`` of the sweep. All is hashed now, since runs may fill caches."""
-    modules = {lr: str(Fingerprint(runs.task.make_module(lr, 0))) for lr in rates}
-    methods = {name: str(Fingerprint(each, name in runs.real)) for name, each in runs.strategies.items()}
-
-    def of_run(method: str, steps: int | None, setting: Setting) -> list[Any]:
-        return [of_task, modules[setting.get("lr")], methods[method], runs.budget, runs.count, steps]
-
-    return lambda method: partial(of_run, method, runs.steps.get(method))
-
-
-def _data(data: Any) -> LightningDataModule | None:
-    if data is None or isinstance(data, LightningDataModule):
-        return data
-    if isinstance(data, tuple | list) and len(data) == 2:
-        return Loaders(*data)
-    raise RefusalError("compare(data=...): must be a LightningDataModule, or two loaders for training and validation")
-
-
-def _alpha(partition: str | None, alpha: float | None) -> float:
-    if alpha is None:
-        return 0.5
-    if partition != "dirichlet":
-        raise RefusalError(f"compare(alpha={alpha!r}): needs the partition 'dirichlet'")
-    return check_float("compare", "alpha", alpha, 0.0, open_low=True, open_high=True)
-
-
-def _rates(given: Sequence[float]) -> list[float]:
-    return [
-        check_float("compare", "lr", lr, 0.0, open_low=True, open_high=True) for lr in distinct("compare", "lr", given)
-    ]
-
-
-def _mode(metric: str, mode: str | None) -> str:
-    if mode is not None:
-        return check_choice("compare", "mode", mode, ("min", "max"))
-    if LOSS not in metric.lower():
-        raise RefusalError(
-            f"compare(metric={metric!r}): also set mode, to 'max' if more is better and otherwise to 'min'"
-        )
-    return "min"
-
-
-def _check(task: Task) -> None:
-    is_plain_network = hasattr(task.module, "training") and not isinstance(task.module, LightningModule)
-    if not callable(task.module) or is_plain_network:
-        raise RefusalError("compare(module=...): must be a LightningModule, its class, or a function that creates it")
-    check_int("compare", "ranks", task.ranks, 2)
-    check_int("compare", "validations", task.validations, 1)
-    check_float("compare", "step_seconds", task.step_seconds, 0.0, open_high=True)
-    if task.partition is not None:
-        check_choice("compare", "partition", task.partition, get_args(Partition))
-    if not isinstance(task.link, Link):
-        raise RefusalError(f"compare(link={task.link!r}): must be a Link, such as Link(mbit=20, ms=25)")
-    known = signature(Trainer).parameters
-    for name in task.trainer:
-        if name in RESERVED:
-            raise RefusalError(f"compare(trainer=...): leave out {name}, which the comparison sets")
-        if name not in known:
-            raise RefusalError(f"compare(trainer=...): unknown option {name!r}: {did_you_mean(name, known)}")
-    check_int("Trainer", "accumulate_grad_batches", task.trainer.get("accumulate_grad_batches", 1), 1)
-    check_choice(
-        "Trainer", "gradient_clip_algorithm", task.trainer.get("gradient_clip_algorithm") or "norm", ("norm", "value")
-    )
+        runs.set_steps(method, smallest, Records(stored, method, of_run(method, {"lr": smallest})))
+    options |= {"progress": runs.progress, "folder": stored, "depends_on": lambda method: partial(of_run, method)}
+    return sweep(runs.curve, methods, grid, **options)
 
 
 def _warn_of_unused_lr(result: Sweep) -> None:
     for method in result.grids:
         trials = [trial for trial in result.trials if trial.method == method and trial.seed == result.seeds[0]]
-        if len(trials) > 1 and all(not trial.diverged and trial.curve == trials[0].curve for trial in trials):
+        if len(result.grids[method].get("lr", ())) > 1 and all(
+            not trial.diverged and trial.curve == trials[0].curve for trial in trials
+        ):
             message = f"{method}: all learning rates give the same curve; let configure_optimizers use the module's lr"
             warnings.warn(message, TuningWarning, stacklevel=3)

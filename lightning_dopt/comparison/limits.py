@@ -25,8 +25,12 @@ _TRAINER_OPTIONS = (
     "accumulate_grad_batches",
     "use_distributed_sampler",
 )
-_TRAINER_VALUES: dict[str, Any] = {"accelerator": ("cpu",), "precision": (32, "32", "32-true"), "callbacks": (None, [])}
-_STRATEGY_VALUES = {"evaluate": "consensus", "pace": None, "leave_out": 0, "patience": None, "on_lost_peer": "end"}
+_TRAINER_VALUES: dict[str, Any] = {
+    "accelerator": ("cpu", "gpu", "cuda"),
+    "precision": (32, "32", "32-true"),
+    "callbacks": (None, []),
+}
+_STRATEGY_VALUES = {"pace": None, "leave_out": 0, "patience": None, "on_lost_peer": "end"}
 _LIBRARIES = ("torch", "torchmetrics", "lightning", "pytorch_lightning", "lightning_fabric")
 
 
@@ -38,6 +42,8 @@ def check_options(strategy: Any, trainer: Mapping[str, Any]) -> None:
     """Check the strategy and the options of the Trainer."""
     if not only_runs_plan(strategy):
         raise NeedsRealRanks(f"{type(strategy).__name__} is more than a plan")
+    if strategy.evaluate == "anchor":
+        raise NeedsRealRanks("the strategy has evaluate='anchor'")
     for name, value in _STRATEGY_VALUES.items():
         if getattr(strategy, name) != value:
             raise NeedsRealRanks(f"the strategy has {name}={getattr(strategy, name)!r}")
@@ -91,27 +97,50 @@ def without_collectives() -> Iterator[None]:
         undo()
 
 
+class Weights:
+    """Notices a step that writes parameters, also through ``.data``. It compares sums, since copies take far longer."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._holders = [part._parameters for part in module.modules() if part._parameters]
+
+    @contextmanager
+    def unchanged(self, hook: str) -> Iterator[None]:
+        """Check the block."""
+        sums, facts = self._summary()
+        yield
+        later_sums, later_facts = self._summary()
+        if facts != later_facts or not _equal(sums, later_sums):
+            raise NeedsRealRanks(f"{hook} changes the module's parameters")
+
+    def _summary(self) -> tuple[Tensor, list[object]]:
+        weights = [weight for holder in self._holders for weight in holder.values() if weight is not None]
+        sums = torch.stack([weight.data.sum() for weight in weights])
+        return sums, [(id(weight), weight.requires_grad) for weight in weights]
+
+
 @contextmanager
-def unchanged(module: nn.Module, hook: str, whole: bool = False) -> Iterator[None]:
-    """Check that a hook leaves the parameters alone; with ``whole`` also buffers and numbers in attributes."""
-    tensors, facts = _state(module, whole)
+def unchanged(module: nn.Module, hook: str, trained: bool = False) -> Iterator[None]:
+    """Check that a hook leaves a module's tensors and attributes alone; with ``trained``, all that no plan averages."""
+    tensors, facts = _state(module, trained)
     copies = [tensor.detach().clone() for tensor in tensors]
     yield
-    tensors, later_facts = _state(module, whole)
+    tensors, later_facts = _state(module, trained)
     if facts != later_facts or not all(map(_equal, tensors, copies)):
-        raise NeedsRealRanks(f"{hook} changes the module's {'state' if whole else 'parameters'}")
+        raise NeedsRealRanks(f"{hook} changes the module's state")
 
 
-def _state(module: nn.Module, whole: bool) -> tuple[list[Tensor], list[object]]:
-    tensors: list[Tensor] = list(module.parameters())
-    facts: list[object] = [(id(tensor), tensor.requires_grad) for tensor in tensors]
-    if whole:
-        tensors += module.buffers()
-        for part in module.modules():
-            if not hasattr(part, "metric_state"):
-                facts += [value for value in vars(part).values() if isinstance(value, int | float)]
-                facts += [len(value) for value in vars(part).values() if isinstance(value, list)]
-                tensors += [value for value in vars(part).values() if isinstance(value, Tensor)]
+def _state(module: nn.Module, trained: bool) -> tuple[list[Tensor], list[object]]:
+    tensors: list[Tensor] = [*module.parameters(), *module.buffers()]
+    facts: list[object] = [(id(weight), weight.requires_grad) for weight in module.parameters()]
+    if trained:
+        saved = module.state_dict(keep_vars=True).items()
+        averaged = {id(t) for name, t in saved if t.is_floating_point() or name.endswith("num_batches_tracked")}
+        tensors = [buffer for buffer in module.buffers() if id(buffer) not in averaged]
+    for part in module.modules():
+        if not hasattr(part, "metric_state"):
+            facts += [value for value in vars(part).values() if isinstance(value, int | float)]
+            facts += [len(value) for value in vars(part).values() if isinstance(value, list | dict | set)]
+            tensors += [value for value in vars(part).values() if isinstance(value, Tensor)]
     return tensors, [*facts, *(tensor.shape for tensor in tensors)]
 
 

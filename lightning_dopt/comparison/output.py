@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import csv
+import math
 import statistics
 import textwrap
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 from typing_extensions import override
 
+from lightning_dopt._utils.patch import patch
 from lightning_dopt.comparison import spread
 from lightning_dopt.comparison.results import Sweep, Trial
+from lightning_dopt.comparison.runs import Target
+from lightning_dopt.comparison.task import TEST
 
 AXES = {"step": "steps", "bytes": "bytes per rank", "seconds": "seconds on the link"}
 
@@ -32,17 +37,26 @@ class Comparison(Sweep):
 
     @override
     def table(self, *also: str) -> tuple[list[str], list[list[str]]]:
-        return super().table(*also, *(name for name in AXES if name not in also))
+        further = list(AXES)
+        if any(TEST + self.metric in point for trial in self.trials for point in trial.curve[-1:]):
+            further.insert(0, TEST + self.metric)
+        if isinstance(self.score, Target):
+            further.insert(0, self.metric)
+        columns, rows = super().table(*dict.fromkeys([*also, *further]))
+        if isinstance(self.score, Target):
+            columns[columns.index("score")] = f"rounds to {self.score.value:g}"
+        return columns, rows
 
     @override
     def text(self, *also: str) -> str:
         return "\n".join([super().text(*also), *self.notes])
 
-    def figure(self) -> Any:
-        """Return a figure of matplotlib with the metric against steps, bytes and time."""
+    def figure(self, *, caption: bool = False) -> Any:
+        """Return a figure of matplotlib with the metric against steps, bytes and time, and perhaps the :meth:`caption`."""
         from matplotlib.figure import Figure
 
-        figure = Figure(figsize=(12, 4.8), layout="constrained")
+        figure = Figure(figsize=(10, 3.8), layout="constrained")
+        patch(figure, savefig=partial(_save_with_true_type, figure))
         panels = figure.subplots(1, len(AXES), sharey=True)
         for axes, (name, label) in zip(panels, AXES.items(), strict=True):
             self.draw(axes, name)
@@ -57,20 +71,25 @@ class Comparison(Sweep):
             panels[0].yaxis.set_major_formatter("{x:g}")
             panels[0].yaxis.set_minor_formatter(_minor_label)
         figure.legend(handles=list(panels[0].lines), loc="outside upper center", ncols=3, frameon=False)
-        seeds = "One seed." if len(self.seeds) == 1 else f"Mean and range of {len(self.seeds)} seeds."
-        caption = " ".join([seeds, *self.notes, *self._cautions()])
-        figure.supxlabel(textwrap.fill(caption, 190), fontsize=8)
+        if caption:
+            figure.supxlabel(textwrap.fill(self.caption(), 160), fontsize=8)
         return figure
+
+    def caption(self) -> str:
+        """Return the sentences that a reader of the figure needs."""
+        seeds = "One seed." if len(self.seeds) == 1 else f"Mean and range of {len(self.seeds)} seeds."
+        return " ".join([seeds, *self.notes, *self._cautions()])
 
     def _cautions(self) -> list[str]:
         return [f"{doubt}." for doubt in self.doubts()]
 
     def save(self, folder: str | Path) -> None:
-        """Write ``table.csv`` and ``curves.csv``; with the extra ``report`` also ``figure.pdf`` and ``report.html``."""
+        """Write ``table.csv``, ``curves.csv`` and ``caption.txt``; with the extra ``report`` also the figure and a page."""
         folder = Path(folder)
         folder.mkdir(parents=True, exist_ok=True)
         _write_csv(folder / "table.csv", [self._summary(method) for method in self.grids])
         _write_csv(folder / "curves.csv", [row for trial in self.trials for row in self._rows(trial)])
+        (folder / "caption.txt").write_text(f"{self.caption()}\n", encoding="utf-8")
         if _can_write(folder / "figure.pdf", "matplotlib"):
             self.figure().savefig(folder / "figure.pdf")
         if _can_write(folder / "report.html", "bokeh"):
@@ -81,9 +100,11 @@ class Comparison(Sweep):
         diverged = sum(bool(run.diverged) for run in runs)
         row = {"method": method, **self.best(method), "at_edge": bool(self.edges(method))}
         row |= {"seeds": len(runs), "diverged_seeds": diverged}
+        if isinstance(self.score, Target):
+            row["seeds_at_target"] = sum(map(math.isfinite, self.scores(method)))
         if diverged:
             return row
-        for name in (self.metric, *AXES, "sent", "upload"):
+        for name in (self.metric, *AXES, "sent", "upload", "round", TEST + self.metric):
             if values := [run.curve[-1][name] for run in runs if name in run.curve[-1]]:
                 row |= {name: statistics.fmean(values), f"{name}_std": spread.deviation(values)}
         return row
@@ -110,6 +131,14 @@ class Comparison(Sweep):
         groups = [tuple(map(logged, self.runs(method))) for method in self.grids]
         verdict = Verdict(self.metric, *self.table(), [*self._cautions(), *self.notes])
         return page([replace(seeds[0], seeds=seeds) for seeds in groups], verdict=verdict)
+
+
+def _save_with_true_type(figure: Any, *args: Any, **options: Any) -> None:
+    """Publishers refuse the fonts of Type 3, which matplotlib embeds by default."""
+    import matplotlib
+
+    with matplotlib.rc_context({"pdf.fonttype": 42, "ps.fonttype": 42}):
+        type(figure).savefig(figure, *args, **options)
 
 
 def _is_wide(values: Sequence[float]) -> bool:

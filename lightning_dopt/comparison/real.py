@@ -27,7 +27,7 @@ def on_real_ranks(job: Job) -> Iterator[dict[str, float]]:
     for message in dict.fromkeys(message for outcome in outcomes for message in outcome.warnings):
         warnings.warn(message, stacklevel=1)
     for step in sorted({step for outcome in outcomes for step in outcome.points}):
-        yield of_all_ranks([outcome.points[step] for outcome in outcomes if step in outcome.points])
+        yield of_all_ranks(job, [outcome.points[step] for outcome in outcomes if step in outcome.points])
     errors = [outcome.error for outcome in outcomes if outcome.error is not None]
     if errors:
         # A lost connection only follows from the error of another rank.

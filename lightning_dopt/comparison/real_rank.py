@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import copy
 import logging
+import math
 import os
 import signal
 import sys
 import traceback
 import warnings
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from typing import Any, NoReturn
 
 import torch
+from torchmetrics import Metric
 from typing_extensions import override
 
+from lightning_dopt._utils.patch import ignore, patch, patched
 from lightning_dopt._utils.random import key
 from lightning_dopt.comm import SyncError
 from lightning_dopt.comparison.costs import Costs
-from lightning_dopt.comparison.task import BATCH, EPOCH, VALIDATION, Job, seed_all
+from lightning_dopt.comparison.task import BATCH, EPOCH, TEST, VALIDATION, Job, seed_all, test_loader
 from lightning_dopt.data.module import replica_of
 from lightning_dopt.errors import Refusal, RefusalError
 from lightning_dopt.lightning import Callback, MisconfigurationException, Trainer, fabric
@@ -64,11 +69,30 @@ def fit(job: Job, rank: int, port: int, pipe: Any) -> None:
         try:
             trainer = _trainer(job, recorder)
             module, data = job.task.make(job.lr, job.seed)
+            patch(module, configure_optimizers=partial(_with_epochs, trainer, module.configure_optimizers))
             trainer.fit(module, datamodule=data)
+            if job.task.test:
+                recorder.test(trainer)
         except Exception as error:
             recorder.report(error)
         else:
             recorder.report(None)
+
+
+def _with_epochs(trainer: Any, configure_optimizers: Any) -> Any:
+    """Give the Trainer the epochs of its budget, before a scheduler asks for them."""
+    loop = trainer.fit_loop
+    loop.setup_data()
+    if math.isinf(trainer.num_training_batches):
+        with patched(type(trainer), max_epochs=property(_refuse_epochs), estimated_stepping_batches=trainer.max_steps):
+            return configure_optimizers()
+    steps = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
+    loop.max_epochs = math.ceil(trainer.max_steps / max(1, steps))
+    return configure_optimizers()
+
+
+def _refuse_epochs(trainer: Trainer) -> NoReturn:
+    raise RefusalError("trainer.max_epochs: a stream has no epochs; let the schedule follow trainer.max_steps")
 
 
 def _trainer(job: Job, recorder: Recorder) -> Trainer:
@@ -100,6 +124,7 @@ class Recorder(Callback):
         self._clock: Any = None
         self._time: dict[str, float] = {}
         self._replica = 0
+        self._weights: dict[str, Any] = {}
         self._of_training: set[str] = set()
         self._validated: set[str] = set()
 
@@ -108,14 +133,23 @@ class Recorder(Callback):
         strategy = trainer.strategy
         self._replica, _ = replica_of(trainer)
         torch.manual_seed(key(self.job.seed, self._replica))  # for accelerators
+        if getattr(strategy, "evaluate", None) == "local":
+            for metric in (part for part in pl_module.modules() if isinstance(part, Metric)):
+                metric.distributed_available_fn = bool  # each rank has a score of its own
         if isinstance(strategy, BaseStrategy):
-            world = strategy.world if isinstance(strategy, ReplicaStrategy) else None
-            self._costs = Costs(self.job.task, strategy.ledger, world)
-            self._clock = None if world is None else world.clock
+            engine = strategy.engine if isinstance(strategy, ReplicaStrategy) else None
+            self._costs = Costs(self.job, strategy.ledger, engine)
+            self._clock = None if engine is None else engine.world.clock
 
     @override
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         seed_all(self.job.seed, EPOCH, self._replica, trainer.current_epoch)
+
+    @override
+    def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        # With manual optimization, not every batch is a step.
+        if trainer.current_epoch + 1 == trainer.max_epochs and trainer.global_step < self.job.steps:
+            trainer.fit_loop.max_epochs += 1
 
     @override
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
@@ -146,7 +180,20 @@ class Recorder(Callback):
         logged = {name: value for name, value in trainer.callback_metrics.items() if name not in self._of_training}
         metrics = {name: float(value) for name, value in logged.items() if not name.startswith(("comm/", "consensus/"))}
         self._validated.update(metrics)
+        if trainer.state.fn != "fit":
+            metrics = {TEST + name: value for name, value in metrics.items()}
+        elif self.job.task.test and isinstance(trainer.strategy, ReplicaStrategy):
+            self._weights = copy.deepcopy(pl_module.state_dict())
         self.points[trainer.global_step] = metrics | self.points[trainer.global_step]
+
+    def test(self, trainer: Any) -> None:
+        """Measure the model of the last validation on the test data."""
+        module = trainer.lightning_module
+        if self._weights:
+            module.load_state_dict(self._weights)
+        loader = test_loader(trainer, self.job.seed)
+        with patched(module, setup=ignore):  # it could create the layers again
+            trainer.validate(module, loader, verbose=False)
 
     @override
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:

@@ -171,7 +171,8 @@ class Sweep:
             drawn = self.band(method, x, y)
             shade = f"C{place}" if color is None else color(method)
             dash = _DASHES[place % len(_DASHES)]
-            axes.plot(drawn.x, drawn.mean, color=shade, linestyle=dash, label=self.label(method))
+            marker = "o" if len(drawn.x) == 1 else None  # a method with one round has no line
+            axes.plot(drawn.x, drawn.mean, color=shade, linestyle=dash, marker=marker, label=self.label(method))
             axes.fill_between(drawn.x, drawn.low, drawn.high, color=shade, alpha=0.18, linewidth=0)
         axes.set(xlabel=x, ylabel=y or self.metric)
         axes.legend(fontsize="small")

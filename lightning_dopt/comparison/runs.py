@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
+import gc
 import re
 import sys
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from math import isfinite
+from functools import partial
+from itertools import islice
+from math import inf, isfinite
 from typing import Any
 
 from lightning_dopt._utils.checks import did_you_mean
+from lightning_dopt.comparison import rounds
 from lightning_dopt.comparison.budget import Budget
-from lightning_dopt.comparison.costs import COSTS
+from lightning_dopt.comparison.clients import Clients
+from lightning_dopt.comparison.costs import COSTS, OF_ONE_RANK
+from lightning_dopt.comparison.drawn import NeedsAllClients
 from lightning_dopt.comparison.limits import NeedsRealRanks
+from lightning_dopt.comparison.methods import with_seed
 from lightning_dopt.comparison.real import on_real_ranks
 from lightning_dopt.comparison.records import Records
-from lightning_dopt.comparison.results import Trial
+from lightning_dopt.comparison.results import Point, Trial
 from lightning_dopt.comparison.simulated import on_simulated_ranks
-from lightning_dopt.comparison.task import Job, Task
+from lightning_dopt.comparison.task import TEST, Job, Task
 from lightning_dopt.errors import RefusalError
 
 LOSS = "loss"
@@ -28,31 +35,60 @@ REAL = "real_ranks"
 """The entry of a point that is 1 if processes have measured it."""
 
 
+def variant(method: str, setting: Mapping[str, Any]) -> str:
+    """Return the name of a method with the values of its tuned options."""
+    options = ", ".join(f"{name}={value!r}" for name, value in setting.items() if name != "lr")
+    return f"{method} ({options})" if options else method
+
+
+@dataclass(frozen=True)
+class Target:
+    """A value of the metric at which a run ends."""
+
+    metric: str
+    value: float
+    mode: str
+
+    def is_reached(self, point: Point) -> bool:
+        """Check a point, which need not be validated."""
+        if self.metric not in point:
+            return False
+        return point[self.metric] >= self.value if self.mode == "max" else point[self.metric] <= self.value
+
+    def __call__(self, curve: Sequence[Point]) -> float:
+        """Return the rounds until the target. A strategy that counts no bytes is taken to send in each step."""
+        return curve[-1].get("round", curve[-1]["step"]) if self.is_reached(curve[-1]) else inf
+
+
 @dataclass
 class Runs:
     """Trains the methods of a task. The fields are the arguments of :func:`compare`."""
 
     task: Task
     strategies: Mapping[str, Any]
+    """By :func:`variant`, as in the other fields."""
     budget: Budget
     metric: str
     count: str
     progress: bool
+    target: Target | None = None
     real: set[str] = field(default_factory=set)
     """The methods that run on real ranks."""
     steps: dict[str, int] = field(default_factory=dict)
+    """The steps that the bytes and seconds of the budget allow; with ``local_epochs``, the rounds."""
+    _stateful: set[str] = field(default_factory=set)
     _told: set[str] = field(default_factory=set)
 
     def use_real_ranks(self, method: str, reason: str) -> None:
         """Stop simulating a method, and say why."""
+        if self.task.local_epochs:
+            raise RefusalError(f"compare(local_epochs=...): needs simulated ranks, but {reason}")
         self.real.add(method)
         print(f"{method}: runs on {self.task.ranks} real ranks, because {reason}", file=sys.stderr, flush=True)
 
     def set_steps(self, method: str, lr: float | None, records: Records | None) -> None:
         """Find the number of steps that a method can afford."""
         if not self.budget.costs:
-            assert self.budget.steps is not None
-            self.steps[method] = self.budget.steps
             return
         setting = {"lr": lr, "budget": self.budget}
         trial = None if records is None else records.read(setting, 0)
@@ -61,23 +97,63 @@ class Runs:
                 print(f"{method}: counting the steps within {self.budget}", file=sys.stderr, flush=True)
             with self._named(method):
                 warnings.simplefilter("ignore")  # they would be about the length of the trial runs
-                steps = self.budget.affordable_steps(lambda steps: self._trial_run(method, lr, steps))
+                strategy = self._strategy(method, lr, 0)
+                budget = replace(self.budget, steps=self._most_steps(strategy, lr, 0))
+                run = partial(self._trial_run, method, strategy, lr)
+                steps = budget.affordable_steps(run, rounds.averages_at_end(strategy))
+                if self.task.local_epochs:  # each seed has rounds of another length
+                    steps //= strategy.plan.syncs[0].when.period
             trial = Trial(method, setting, 0, [{"step": steps}])
             if records is not None:
                 records.write(trial)
         self.steps[method] = int(trial.curve[0]["step"])
 
-    def _trial_run(self, method: str, lr: float | None, steps: int) -> list[dict[str, float]]:
-        job = Job(replace(self.task, validations=1), self.strategies[method], lr, 0, steps)
-        points, error = self._train(method, job)
+    def _strategy(self, method: str, lr: float | None, seed: int) -> Any:
+        strategy = with_seed(self.strategies[method], seed)
+        if self.task.local_epochs:
+            strategy.plan = rounds.with_length(strategy, self._steps_per_epoch(lr, seed))
+        return strategy
+
+    def _steps_per_epoch(self, lr: float | None, seed: int) -> int:
+        try:
+            return Clients(Job(self.task, None, lr, seed, 1)).steps_per_epoch
+        except NeedsRealRanks as reason:
+            raise RefusalError(f"cannot count epochs, because {reason}; set steps") from None
+
+    def _most_steps(self, strategy: Any, lr: float | None, seed: int) -> int | None:
+        """Return the steps that the steps, rounds and epochs of the budget allow."""
+        limits = [self.budget.steps]
+        if self.budget.epochs is not None:
+            limits.append(self.budget.epochs * self._steps_per_epoch(lr, seed))
+        if self.budget.rounds is not None:
+            limits.append(next(islice(rounds.round_ends(strategy), self.budget.rounds - 1, None), None))
+            if limits[-1] is None:
+                raise RefusalError("compare(rounds=...): the rounds of this method are not known in advance; set steps")
+        return min(filter(None, limits), default=None)
+
+    def _job(self, method: str, lr: float | None, seed: int) -> Job:
+        strategy = self._strategy(method, lr, seed)
+        paid = self.steps.get(method)
+        if paid is not None and self.task.local_epochs:
+            paid *= strategy.plan.syncs[0].when.period
+        steps = min(filter(None, [paid, self._most_steps(strategy, lr, seed)]))
+        return Job(self.task, strategy, lr, seed, max(rounds.round_ends(strategy, steps), default=steps))
+
+    def _trial_run(self, method: str, strategy: Any, lr: float | None, steps: int) -> list[dict[str, float]]:
+        length = rounds.has_known_rounds(strategy) and rounds.plain_length(strategy.plan)
+        if length:
+            steps += -steps % length
+        job = Job(replace(self.task, validations=1, test=False), strategy, lr, 0, steps)
+        points, error = self._train(method, job, None)
         if error is not None and not (points and self.budget.spent(points[-1]) > 1):
             raise RefusalError(f"diverges before it has spent {self.budget}; add a smaller lr, or set only steps")
         return points
 
-    def curve(self, method: str, seed: int, lr: float | None = None) -> Iterator[dict[str, float]]:
+    def curve(self, method: str, seed: int, lr: float | None = None, **options: Any) -> Iterator[dict[str, float]]:
         """Yield the validations of one run that lie within the budget."""
-        with self._named(method):
-            points, error = self._train(method, Job(self.task, self.strategies[method], lr, seed, self.steps[method]))
+        method = variant(method, options)
+        with self._named(method), _freed():
+            points, error = self._train(method, self._job(method, lr, seed), self.target)
             validated = [point for point in points if self.metric in point]
             if not validated and error is None:
                 raise RefusalError("validation_step logs no metric; add self.log('val_loss', loss)")
@@ -93,32 +169,43 @@ class Runs:
         if error is not None:
             raise error
 
-    def _train(self, method: str, job: Job) -> tuple[list[dict[str, float]], FloatingPointError | None]:
+    def _train(
+        self, method: str, job: Job, target: Target | None
+    ) -> tuple[list[dict[str, float]], FloatingPointError | None]:
         """Return the points of all steps, and the error if the run has diverged."""
         is_real = method in self.real
         run = on_real_ranks if is_real else on_simulated_ranks
-        points = []
+        points: list[dict[str, float]] = []
         try:
-            for point in run(job):
-                points.append(self._completed(point) | {REAL: float(is_real)})
+            for point in run(replace(job, shares_replicas=method not in self._stateful)):
+                points.append(self._completed(point) | _round(point, points) | {REAL: float(is_real)})
                 if not isfinite(points[-1].get(self.metric, 0.0)):
                     raise FloatingPointError(f"{self.metric} is not finite")
+                if target is not None and target.is_reached(points[-1]):
+                    break
+        except NeedsAllClients as reason:
+            self._stateful.add(method)
+            print(f"{method}: each client gets a replica, because {reason}", file=sys.stderr, flush=True)
+            return self._train(method, job, target)
         except NeedsRealRanks as reason:
             self.use_real_ranks(method, str(reason))
-            return self._train(method, job)
+            return self._train(method, job, target)
         except FloatingPointError:
-            return points, FloatingPointError(f"not finite after {len(points)} steps")
+            steps = points[-1]["step"] if points else 0
+            return points, FloatingPointError(f"not finite after {steps:.0f} steps")
         return points, None
 
     def _completed(self, point: dict[str, float]) -> dict[str, float]:
         """Add the chosen metric and the chosen count of bytes under their names in the results."""
-        logged = [name for name in point if name not in COSTS]
+        logged = [name for name in point if name not in COSTS and not OF_ONE_RANK.match(name)]
+        logged = [name for name in logged if not (name.startswith(TEST) and name.removeprefix(TEST) in logged)]
         if logged and self.metric not in logged:
             losses = [name for name in logged if LOSS in name.lower()]
             plain = [name for name in losses if re.fullmatch(r"(e?val[a-z]*.)?loss", name.lower())]
             if self.metric != LOSS or len(plain or losses) != 1:
                 raise RefusalError(f"compare(metric={self.metric!r}): {did_you_mean(self.metric, logged)}")
-            point[LOSS] = point[(plain or losses)[0]]
+            (name,) = plain or losses
+            point |= {prefix + LOSS: point[prefix + name] for prefix in ("", TEST) if prefix + name in point}
         if self.count in point:
             point["bytes"] = point[self.count]
         return point
@@ -136,3 +223,25 @@ class Runs:
             if kind not in self._told:
                 self._told.add(kind)
                 warnings.warn(f"{method}: {warning.message}", stacklevel=1)
+
+
+def _round(point: Point, earlier: Sequence[Point]) -> dict[str, float]:
+    """Count the steps in which something was sent."""
+    if "upload" not in point:
+        return {}
+    before = earlier[-1] if earlier else {"round": 0, "upload": 0}
+    return {"round": before["round"] + (point["upload"] > before["upload"])}
+
+
+@contextmanager
+def _freed() -> Iterator[None]:
+    """Free the replicas of a run, which refer to each other. Older objects are not searched, since torch alone has millions."""
+    was_frozen = gc.get_freeze_count() > 0
+    if not was_frozen:
+        gc.freeze()
+    try:
+        yield
+    finally:
+        gc.collect()
+        if not was_frozen:
+            gc.unfreeze()

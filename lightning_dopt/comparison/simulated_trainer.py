@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -19,15 +20,25 @@ from lightning_dopt.strategies.base.written import updates_last
 
 
 class SimulatedTrainer:
-    """Creates the module and the data of a rank, and stands in for their ``self.trainer``. Other attributes need real ranks."""
+    """Stands in for ``self.trainer`` of a rank's module and data. Other attributes need real ranks.
 
-    def __init__(self, job: Job, rank: int) -> None:
+    Args:
+        job: The run.
+        rank: The rank; ``None`` for data that all ranks will share, and that know no module.
+        module: Its module.
+        data: Its data module.
+    """
+
+    def __init__(self, job: Job, rank: int | None = None, module: Any = None, data: Any = None) -> None:
         task = job.task
-        self.global_rank = self.local_rank = rank
-        self.is_global_zero = rank == 0
+        if rank is not None:
+            self.global_rank = self.local_rank = rank
+            self.is_global_zero = rank == 0
+            self.distributed_sampler_kwargs = {"rank": rank, "num_replicas": task.ranks}
+            self.lightning_module = module
+            self.datamodule = data
         self.world_size = self.num_devices = task.ranks
         self.num_nodes = 1
-        self.distributed_sampler_kwargs = {"rank": rank, "num_replicas": task.ranks}
         self.max_steps = self.estimated_stepping_batches = job.steps
         self.global_step = self.current_epoch = 0
         self.accumulate_grad_batches = task.trainer.get("accumulate_grad_batches", 1)
@@ -35,11 +46,14 @@ class SimulatedTrainer:
         self.gradient_clip_algorithm = task.trainer.get("gradient_clip_algorithm")
         self.sanity_checking = False
         self.logger = None
-        self.lightning_module, self.datamodule = task.make(job.lr, job.seed)
-        self.owners: list[Any] = [each for each in (self.datamodule, self.lightning_module) if each is not None]
+        self.owners: list[Any] = [each for each in (data, module) if each is not None]
         """The objects with hooks, in the order in which Lightning calls them. The first one has the loaders."""
         for owner in self.owners:
             owner.trainer = self
+
+    def set_epochs(self, steps_per_epoch: int) -> None:
+        """Turn the budget into epochs, once the loaders are known."""
+        vars(self)["max_epochs"] = math.ceil(self.max_steps / steps_per_epoch)
 
     @contextmanager
     def for_all_ranks(self) -> Iterator[None]:

@@ -7,7 +7,8 @@ import math
 import sys
 import time
 import warnings
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import BrokenExecutor, Executor, ThreadPoolExecutor, as_completed
 from pathlib import Path
 from typing import Any, Literal
 
@@ -18,6 +19,8 @@ from lightning_dopt.comparison.records import Records
 from lightning_dopt.comparison.results import Grid, Point, Setting, Sweep, Trial, described
 from lightning_dopt.errors import RefusalError
 from lightning_dopt_command.units import as_clock
+
+_Run = tuple[str, Setting, int]
 
 
 class TuningWarning(UserWarning):
@@ -39,6 +42,7 @@ def sweep(
     folder: str | Path | None = None,
     depends_on: Callable[[str], Any] | None = None,
     progress: bool = True,
+    executor: Executor | None = None,
 ) -> Sweep:
     """Tune several methods on the same grid, and warn if a best value lies at its edge.
 
@@ -58,12 +62,15 @@ def sweep(
         depends_on: Returns all else that decides the runs of a method, such as the number of steps, or a function of the
             setting that does. ``folder`` needs it.
         progress: Print a line for each run to the standard error.
+        executor: Runs several at a time, each in a process. The run of a worker that dies is repeated once.
 
     Raises:
         ValueError: no methods, values or seeds, or repeated ones; a curve without the metric.
     """
     check_choice("sweep", "mode", mode, ("min", "max"))
-    grids = _grids(distinct("sweep", "methods", methods), grid, own_axes or {})
+    if isinstance(executor, ThreadPoolExecutor):
+        raise RefusalError("sweep(executor=...): threads would share their random numbers; use processes")
+    grids = grids_of(distinct("sweep", "methods", methods), grid, own_axes or {})
     seeds = listed_seeds("sweep", seeds)
     if tuning_seeds is not None:
         check_int("sweep", "tuning_seeds", tuning_seeds, 1)
@@ -73,7 +80,7 @@ def sweep(
             raise RefusalError(f"sweep(folder='{folder}'): needs depends_on, to tell when stored runs are out of date")
         records = {method: Records(Path(folder), method, depends_on(method), metric) for method in grids}
     result = Sweep(grids, seeds, seeds[:tuning_seeds], metric, mode, score, limits or {})
-    _Runner(run, result, records, progress).run_all()
+    _Runner(run, result, records, progress, executor).run_all()
     for doubt in result.doubts():
         warnings.warn(doubt, TuningWarning, stacklevel=2)
     return result
@@ -95,7 +102,8 @@ def distinct(owner: str, option: str, values: Iterable[Any]) -> list[Any]:
     return listed
 
 
-def _grids(methods: list[str], grid: Grid, own_axes: Mapping[str, Grid]) -> dict[str, Grid]:
+def grids_of(methods: list[str], grid: Grid, own_axes: Mapping[str, Grid]) -> dict[str, Grid]:
+    """Return the common axes and the own ones of each method."""
     for method, axes in own_axes.items():
         if method not in methods:
             raise RefusalError(f"sweep(own_axes={{{method!r}: ...}}): {did_you_mean(method, methods)}")
@@ -108,7 +116,8 @@ def _grids(methods: list[str], grid: Grid, own_axes: Mapping[str, Grid]) -> dict
     return grids
 
 
-def _settings(grid: Grid) -> list[Setting]:
+def settings_of(grid: Grid) -> list[Setting]:
+    """Return all combinations of values."""
     return [dict(zip(grid, values, strict=True)) for values in itertools.product(*grid.values())]
 
 
@@ -116,69 +125,126 @@ class _Runner:
     """Fills a sweep with its trials."""
 
     def __init__(
-        self, run: Callable[..., Iterable[Point]], result: Sweep, records: Mapping[str, Records], progress: bool
+        self,
+        run: Callable[..., Iterable[Point]],
+        result: Sweep,
+        records: Mapping[str, Records],
+        progress: bool,
+        executor: Executor | None,
     ) -> None:
         self.run = run
         self.result = result
         self.records = records
         self.progress = progress
-        self.settings = {method: _settings(grid) for method, grid in result.grids.items()}
+        self.settings = {method: settings_of(grid) for method, grid in result.grids.items()}
         self.later_seeds = result.seeds[len(result.tuning_seeds) :]
         self.total = sum(
             len(each) * len(result.tuning_seeds) + len(self.later_seeds) for each in self.settings.values()
         )
-        self.durations: list[float] = []
+        self.executor = executor
+        self.done = 0
+        self.measured = 0
+        self.started = time.monotonic()
 
     def run_all(self) -> None:
+        result = self.result
+        runs: list[_Run] = []
         # The methods take turns, so that one that cannot run fails early.
-        for seed in self.result.tuning_seeds:
+        for seed in result.tuning_seeds:
             for settings in itertools.zip_longest(*self.settings.values()):
-                for method, setting in zip(self.settings, settings, strict=True):
-                    if setting is not None:
-                        self._add(method, setting, seed)
-        for method in self.settings:
-            # If the best setting diverges with a later seed, the next one takes its place.
-            while len(self.result.runs(method)) < len(self.result.seeds):
-                best = self.result.best(method)
-                for seed in self.later_seeds:
-                    self._add(method, best, seed)
+                pairs = zip(self.settings, settings, strict=True)
+                runs += [(method, setting, seed) for method, setting in pairs if setting is not None]
+        # If the best setting diverges with a later seed, the next one takes its place.
+        while runs:
+            self._add(runs)
+            unfinished = [method for method in self.settings if len(result.runs(method)) < len(result.seeds)]
+            runs = [(method, result.best(method), seed) for method in unfinished for seed in self.later_seeds]
 
-    def _add(self, method: str, setting: Setting, seed: int) -> None:
-        records = self.records.get(method)
-        stored = None if records is None else records.read(setting, seed)
-        trial = stored or self._measure(method, setting, seed)
-        if records is not None and stored is None:
-            records.write(trial)
-        self.result.trials.append(trial)
-        if self.progress:
-            print(self._line(trial, stored is not None), file=sys.stderr, flush=True)
+    def _add(self, runs: list[_Run]) -> None:
+        trials: dict[int, Trial] = {}
+        for place, (method, setting, seed) in enumerate(runs if self.records else ()):
+            if stored := self.records[method].read(setting, seed):
+                trials[place] = stored
+                self._report(stored, is_stored=True)
+        missing = {place: run for place, run in enumerate(runs) if place not in trials}
+        for place, trial in self._here(missing) if self.executor is None else self._elsewhere(self.executor, missing):
+            if self.records:
+                self.records[trial.method].write(trial)
+            trials[place] = trial
+            self._report(trial, is_stored=False)
+        self.result.trials += [trials[place] for place in sorted(trials)]
 
-    def _measure(self, method: str, setting: Setting, seed: int) -> Trial:
-        metric = self.result.metric
-        curve = []
-        diverged = ""
-        started = time.monotonic()
-        torch.manual_seed(seed)
+    def _here(self, runs: Mapping[int, _Run]) -> Iterator[tuple[int, Trial]]:
+        for place, run in runs.items():
+            yield place, _measure(self.run, self.result.metric, *run)
+
+    def _elsewhere(
+        self, executor: Executor, runs: Mapping[int, _Run], repeats: bool = True
+    ) -> Iterator[tuple[int, Trial]]:
+        places = {executor.submit(_in_worker, self.run, self.result.metric, *run): at for at, run in runs.items()}
+        lost: dict[int, BrokenExecutor] = {}
         try:
-            for point in self.run(method, seed, **setting):
-                if metric not in point:
-                    raise RefusalError(f"sweep(metric={metric!r}): {did_you_mean(metric, point)}")
-                if not math.isfinite(point[metric]):
-                    raise FloatingPointError(f"{metric} is {float(point[metric])}")
-                curve.append({name: float(value) for name, value in point.items()})
-        except FloatingPointError as error:
-            diverged = str(error) or "not finite"
-        if not curve and not diverged:
-            raise RefusalError(f"sweep(run=...): gave no points for {method}; it must return or yield dictionaries")
-        self.durations.append(time.monotonic() - started)
-        return Trial(method, setting, seed, curve, diverged)
+            for future in as_completed(places):
+                try:
+                    trial, messages = future.result()
+                except BrokenExecutor as error:
+                    lost[places[future]] = error
+                    continue
+                for message in messages:
+                    warnings.warn(message, stacklevel=1)
+                yield places[future], trial
+        finally:
+            for future in places:
+                future.cancel()
+        if lost:
+            names = "; ".join(_name(*runs[place]) for place in lost)
+            if not repeats:
+                raise RefusalError(
+                    f"a worker has died twice in {names}; if it lacks memory, run fewer at a time"
+                ) from lost[min(lost)]
+            warnings.warn(f"a worker has died, so this is repeated: {names}", stacklevel=1)
+            yield from self._elsewhere(executor, {place: runs[place] for place in lost}, repeats=False)
+
+    def _report(self, trial: Trial, is_stored: bool) -> None:
+        self.done += 1
+        self.measured += not is_stored
+        if self.progress:
+            print(self._line(trial, is_stored), file=sys.stderr, flush=True)
 
     def _line(self, trial: Trial, is_stored: bool) -> str:
-        done = len(self.result.trials)
-        name = ", ".join(filter(None, [trial.method, described(trial.setting), f"seed {trial.seed}"]))
+        done = self.done
+        name = _name(trial.method, trial.setting, trial.seed)
         outcome = f"diverged, {trial.diverged}" if trial.diverged else f"{self.result.score_of(trial):.4g}"
         line = f"[{done}/{max(done, self.total)}] {name}: {outcome}"
         if is_stored:
             return f"{line} (stored)"
-        left = max(0, self.total - done) * sum(self.durations) / len(self.durations)
+        left = max(0, self.total - done) * (time.monotonic() - self.started) / self.measured
         return f"{line} ({as_clock(left)} left)"
+
+
+def _name(method: str, setting: Setting, seed: int) -> str:
+    return ", ".join(filter(None, [method, described(setting), f"seed {seed}"]))
+
+
+def _in_worker(*arguments: Any) -> tuple[Trial, list[str]]:
+    """Also return the warnings, which the user would not see on another machine."""
+    with warnings.catch_warnings(record=True) as caught:
+        return _measure(*arguments), [str(warning.message) for warning in caught]
+
+
+def _measure(run: Callable[..., Iterable[Point]], metric: str, method: str, setting: Setting, seed: int) -> Trial:
+    curve = []
+    diverged = ""
+    torch.manual_seed(seed)
+    try:
+        for point in run(method, seed, **setting):
+            if metric not in point:
+                raise RefusalError(f"sweep(metric={metric!r}): {did_you_mean(metric, point)}")
+            if not math.isfinite(point[metric]):
+                raise FloatingPointError(f"{metric} is {float(point[metric])}")
+            curve.append({name: float(value) for name, value in point.items()})
+    except FloatingPointError as error:
+        diverged = str(error) or "not finite"
+    if not curve and not diverged:
+        raise RefusalError(f"sweep(run=...): gave no points for {method}; it must return or yield dictionaries")
+    return Trial(method, setting, seed, curve, diverged)

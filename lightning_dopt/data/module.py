@@ -87,6 +87,20 @@ def rank_sampler(
     """
     replica, replicas = replica_of(trainer)
     check_choice("rank_sampler", "partition", partition, get_args(Partition))
+    parts = parts_of(n_samples, replicas, partition, alpha, seed, labels)
+    # Ranks need different permutations: with equal ones, parts of the same size would be read in the same order of positions.
+    part, own_seed, samples = parts[replica], seed * replicas + replica, common_length(parts, length)
+    if poisson is not None:
+        sampler = PoissonSampler(part, poisson, own_seed, samples)
+        sampler.seeded = False  # all ranks know the seed of the partition
+        return sampler
+    return PartitionSampler(part, own_seed, shuffle, samples)
+
+
+def parts_of(
+    n_samples: int, replicas: int, partition: Partition, alpha: float, seed: int, labels: Tensor | Sequence[int] | None
+) -> list[Tensor]:
+    """Return the samples of each replica; see :func:`rank_sampler`."""
     if partition in ("dirichlet", "routed"):
         if labels is None or len(labels) != n_samples:
             raise RefusalError(
@@ -95,13 +109,7 @@ def rank_sampler(
         parts = dirichlet(labels, replicas, alpha, seed) if partition == "dirichlet" else routed(labels, replicas)
     else:
         parts = iid(n_samples, replicas, seed) if partition == "iid" else contiguous(n_samples, replicas)
-    # Ranks need different permutations: with equal ones, parts of the same size would be read in the same order of positions.
-    part, own_seed, samples = parts[replica], seed * replicas + replica, common_length(parts, length)
-    if poisson is not None:
-        sampler = PoissonSampler(part, poisson, own_seed, samples)
-        sampler.seeded = False  # all ranks know the seed of the partition
-        return sampler
-    return PartitionSampler(part, own_seed, shuffle, samples)
+    return parts
 
 
 class PartitionedDataModule(LightningDataModule):
@@ -165,7 +173,7 @@ class PartitionedDataModule(LightningDataModule):
     def train_dataloader(self) -> DataLoader:
         """Return the training loader of ``data`` with this rank's part."""
         loader = self.data.train_dataloader()
-        shuffle = _shuffles(loader)
+        shuffle = shuffles(loader)
         wanted = labels_of(loader.dataset, self.labels) if self.partition in ("dirichlet", "routed") else None
         size = len(loader.dataset)
         batch = loader.batch_size if self.poisson else None
@@ -202,7 +210,7 @@ def labels_of(dataset: Dataset, name: str | None = None) -> Tensor:
     )
 
 
-def _shuffles(loader: object) -> bool:
+def shuffles(loader: object) -> bool:
     """Whether a loader shuffles, by its sampler; refuses samplers that the partition cannot replace."""
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         what = type(loader.dataset).__name__ if isinstance(loader, DataLoader) else type(loader).__name__

@@ -10,6 +10,7 @@ from lightning_dopt.outer.adaptive import FedAdam
 from lightning_dopt.plan import Plan
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.federated import client_topology, federated_averaging
+from lightning_dopt.topology.node_weights import Counts
 
 
 @method_options
@@ -21,7 +22,7 @@ def cellm(
     outer: Outer | None = None,
     feedback: bool = True,
     fraction: float = 1.0,
-    counts: list[int] | None = None,
+    counts: Counts = None,
     seed: int = 0,
 ) -> Plan:
     """CELLM: federated training of LoRA adapters with sparse upload and download.
@@ -43,7 +44,7 @@ def cellm(
         feedback: Add changes that were not sent to the next round (error feedback). The paper drops them; ``False`` does so, too,
             with a warning.
         fraction: Fraction of the ranks that take part in a round, in (0, 1].
-        counts: Samples of each rank, used as its weight in the mean; ``None`` weights all ranks equally.
+        counts: Samples of each rank, its weight in the mean; ``"data"`` counts them, and ``None`` weights all ranks equally.
         seed: Seed of the random choice of ranks.
 
     Raises:

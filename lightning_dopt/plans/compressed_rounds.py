@@ -14,6 +14,7 @@ from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.federated import client_topology
 from lightning_dopt.sync.schedules import Every
+from lightning_dopt.topology.node_weights import Counts
 
 _SHAPE = (1 << 20,)
 
@@ -95,7 +96,7 @@ def scaffold(
     outer_lr: float = 1.0,
     option: Literal["I", "II", "mean"] = "II",
     fraction: float = 1.0,
-    counts: list[int] | None = None,
+    counts: Counts = None,
     seed: int = 0,
 ) -> Plan:
     """SCAFFOLD: federated averaging with control variates, exact on heterogeneous data.
@@ -110,7 +111,7 @@ def scaffold(
         option: How control variates are computed: from the change of the weights in a round (``"II"``, plain SGD only), from
             the first gradient of a round (``"I"``), or from the mean of its gradients (``"mean"``, any inner optimizer).
         fraction: Fraction of the ranks that take part in a round, in (0, 1].
-        counts: Samples of each rank, used as its weight in the mean; ``None`` weights all ranks equally.
+        counts: Samples of each rank, its weight in the mean; ``"data"`` counts them, and ``None`` weights all ranks equally.
         seed: Seed of the random choice of ranks.
 
     Raises:
@@ -133,7 +134,7 @@ def scallion(
     alpha: float | None = None,
     outer_lr: float | None = None,
     fraction: float = 1.0,
-    counts: list[int] | None = None,
+    counts: Counts = None,
     seed: int = 0,
 ) -> Plan:
     """SCALLION: SCAFFOLD with one message per round, compressed by an unbiased compressor.
@@ -148,7 +149,7 @@ def scallion(
         outer_lr: Outer learning rate; ``None`` means ``alpha``. The estimated change lags behind more for smaller ``alpha``. With
             ``outer_lr=1`` a quadratic problem diverged when curvature times summed learning rate of a round was about 1.
         fraction: Fraction of the ranks that take part in a round, in (0, 1].
-        counts: Samples of each rank, used as its weight in the mean; ``None`` weights all ranks equally.
+        counts: Samples of each rank, its weight in the mean; ``"data"`` counts them, and ``None`` weights all ranks equally.
         seed: Seed of the random choice of ranks.
 
     Raises:
@@ -179,7 +180,7 @@ def scafcom(
     beta: float = 0.5,
     outer_lr: float = 1.0,
     fraction: float = 1.0,
-    counts: list[int] | None = None,
+    counts: Counts = None,
     seed: int = 0,
 ) -> Plan:
     """SCAFCOM: SCAFFOLD with one message per round, compressed by a biased compressor, and with momentum.
@@ -192,7 +193,7 @@ def scafcom(
         beta: Weight of the new gradient in its running mean, in (0, 1]; smaller for noisier batches.
         outer_lr: Outer learning rate.
         fraction: Fraction of the ranks that take part in a round, in (0, 1].
-        counts: Samples of each rank, used as its weight in the mean; ``None`` weights all ranks equally.
+        counts: Samples of each rank, its weight in the mean; ``"data"`` counts them, and ``None`` weights all ranks equally.
         seed: Seed of the random choice of ranks.
 
     Raises:

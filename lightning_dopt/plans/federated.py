@@ -18,9 +18,10 @@ from lightning_dopt.sync.schedules import Every
 from lightning_dopt.sync.what import Parameters
 from lightning_dopt.topology import Complete, Sample
 from lightning_dopt.topology.base import Topology
+from lightning_dopt.topology.node_weights import Counts
 
 
-def client_topology(owner: str, fraction: float, counts: list[int] | None, seed: int) -> Topology:
+def client_topology(owner: str, fraction: float, counts: Counts, seed: int) -> Topology:
     """Create the topology of a round: all ranks with equal weights, or a :class:`Sample` of them.
 
     Raises:
@@ -41,7 +42,7 @@ def codec_for_changes(codec: Codec | None) -> Codec:
 def fedavg(
     sync_every: int = 20,
     fraction: float = 1.0,
-    counts: list[int] | None = None,
+    counts: Counts = None,
     outer: Outer | None = None,
     codec: OrName[Codec] | None = None,
     restart: bool = True,
@@ -56,7 +57,7 @@ def fedavg(
     Args:
         sync_every: Optimizer steps per round (local epochs times batches per epoch).
         fraction: Fraction of the ranks that take part in a round, in (0, 1].
-        counts: Samples of each rank, used as its weight in the mean; ``None`` weights all ranks equally.
+        counts: Samples of each rank, its weight in the mean; ``"data"`` counts them, and ``None`` weights all ranks equally.
         outer: Outer optimizer; ``None`` uses the plain mean.
         codec: Compresses the changes; a bare lossy compressor is wrapped in ``ErrorFeedback``.
         restart: Reset the state of the inner optimizer at the start of each round, as stateless clients do.
@@ -100,7 +101,7 @@ def fedadagrad(
     outer_lr: float = 0.1,
     tau: float = 1e-3,
     fraction: float = 1.0,
-    counts: list[int] | None = None,
+    counts: Counts = None,
     seed: int = 0,
 ) -> Plan:
     """FedAdagrad: FedAvg with Adagrad as the outer optimizer.
@@ -112,7 +113,7 @@ def fedadagrad(
         outer_lr: Outer learning rate, above 0.
         tau: Degree of adaptivity, above 0; smaller adapts more.
         fraction: Fraction of the ranks that take part in a round, in (0, 1].
-        counts: Samples of each rank, used as its weight in the mean; ``None`` weights all ranks equally.
+        counts: Samples of each rank, its weight in the mean; ``"data"`` counts them, and ``None`` weights all ranks equally.
         seed: Seed of the random choice of ranks.
 
     Raises:
@@ -134,7 +135,7 @@ def fedadam(
     beta2: float = 0.99,
     tau: float = 1e-3,
     fraction: float = 1.0,
-    counts: list[int] | None = None,
+    counts: Counts = None,
     seed: int = 0,
 ) -> Plan:
     """FedAdam: FedAvg with Adam (without bias correction) as the outer optimizer.
@@ -148,7 +149,7 @@ def fedadam(
         beta2: Decay of the second moment, in [0, 1).
         tau: Degree of adaptivity, above 0; smaller adapts more.
         fraction: Fraction of the ranks that take part in a round, in (0, 1].
-        counts: Samples of each rank, used as its weight in the mean; ``None`` weights all ranks equally.
+        counts: Samples of each rank, its weight in the mean; ``"data"`` counts them, and ``None`` weights all ranks equally.
         seed: Seed of the random choice of ranks.
 
     Raises:
@@ -170,7 +171,7 @@ def fedyogi(
     beta2: float = 0.99,
     tau: float = 1e-3,
     fraction: float = 1.0,
-    counts: list[int] | None = None,
+    counts: Counts = None,
     seed: int = 0,
 ) -> Plan:
     """FedYogi: FedAvg with Yogi as the outer optimizer.
@@ -184,7 +185,7 @@ def fedyogi(
         beta2: Decay of the second moment, in [0, 1).
         tau: Degree of adaptivity, above 0; smaller adapts more.
         fraction: Fraction of the ranks that take part in a round, in (0, 1].
-        counts: Samples of each rank, used as its weight in the mean; ``None`` weights all ranks equally.
+        counts: Samples of each rank, its weight in the mean; ``"data"`` counts them, and ``None`` weights all ranks equally.
         seed: Seed of the random choice of ranks.
 
     Raises:
@@ -203,7 +204,7 @@ def fedprox(
     sync_every: int = 20,
     mu: float = 0.01,
     fraction: float = 1.0,
-    counts: list[int] | None = None,
+    counts: Counts = None,
     outer: Outer | None = None,
     codec: OrName[Codec] | None = None,
     seed: int = 0,
@@ -217,7 +218,7 @@ def fedprox(
         sync_every: Optimizer steps per round.
         mu: Weight of the proximal term ``|x - anchor|^2 / 2``.
         fraction: Fraction of the ranks that take part in a round, in (0, 1].
-        counts: Samples of each rank, used as its weight in the mean; ``None`` weights all ranks equally.
+        counts: Samples of each rank, its weight in the mean; ``"data"`` counts them, and ``None`` weights all ranks equally.
         outer: Outer optimizer; ``None`` uses the plain mean.
         codec: As for :func:`fedavg`.
         seed: Seed of the random choice of ranks.
@@ -240,7 +241,7 @@ def apfl(
     match: str = "*.shared.*",
     sync_every: int = 20,
     fraction: float = 1.0,
-    counts: list[int] | None = None,
+    counts: Counts = None,
     seed: int = 0,
 ) -> Plan:
     """APFL: each client trains a mixture of a shared model and a personal one; only the shared one is averaged.
@@ -253,7 +254,7 @@ def apfl(
         match: Pattern on the names of the shared parameters.
         sync_every: Optimizer steps per round.
         fraction: Fraction of the ranks that take part in a round, in (0, 1].
-        counts: Samples of each rank, used as its weight in the mean; ``None`` weights all ranks equally.
+        counts: Samples of each rank, its weight in the mean; ``"data"`` counts them, and ``None`` weights all ranks equally.
         seed: Seed of the random choice of ranks.
 
     Raises:

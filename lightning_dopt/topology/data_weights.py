@@ -46,8 +46,8 @@ def with_equal_weights(plan: P, n: int) -> P:
         return plan
     if n > 1:
         warnings.warn(
-            "weighted gossip cannot count the examples of each rank here, so all ranks get the same weight; "
-            "set them with weighted_gossip(counts=[...])",
+            "the plan cannot count the examples of each rank here, so all ranks get the same weight; "
+            "set them as in weighted_gossip(counts=[...])",
             stacklevel=2,
         )
     return with_weights(plan, shares=[1 / n] * n)

@@ -8,7 +8,7 @@ from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology._graph import random_bits
 from lightning_dopt.topology.base import Topology
-from lightning_dopt.topology.node_weights import check_ranks, checked_shares
+from lightning_dopt.topology.node_weights import FROM_DATA, Counts, check_ranks, checked_shares
 
 
 class Sample(Topology):
@@ -23,6 +23,7 @@ class Sample(Topology):
     Args:
         fraction: Fraction of the ranks that contribute to a round, in (0, 1].
         counts: Weight of each rank, such as its number of samples (``p_j`` is proportional to it); ``None`` means equal weights.
+            ``"data"`` counts the training samples of each rank when a fit starts.
         seed: Selects the draws, at least 0.
         all_first: Let all ranks contribute to the first round.
 
@@ -38,14 +39,19 @@ class Sample(Topology):
 
     all_first: bool = False  # also for pickles without it
 
-    def __init__(
-        self, fraction: float = 1.0, counts: list[int] | None = None, seed: int = 0, *, all_first: bool = False
-    ) -> None:
+    def __init__(self, fraction: float = 1.0, counts: Counts = None, seed: int = 0, *, all_first: bool = False) -> None:
         self.fraction = check_float("Sample", "fraction", fraction, 0.0, 1.0, open_low=True)
-        self.counts = None if counts is None else list(counts)
-        self._shares = None if counts is None else checked_shares("Sample", None, self.counts)
+        self._weigh(None, counts)
         self.seed = check_int("Sample", "seed", seed, 0)
         self.all_first = check_flag("Sample", "all_first", all_first)
+
+    def _weigh(self, shares: list[float] | None, counts: Counts) -> None:
+        """Take the counts. Shares come only where the data cannot be counted, and are equal."""
+        self.counts = counts
+        self._shares: list[float] | None = None
+        if counts is not None and counts != FROM_DATA:
+            self._shares = checked_shares("Sample", None, counts)
+            self.counts = [int(count) for count in counts]
 
     @property
     def partial(self) -> bool:  # type: ignore[override]
@@ -63,7 +69,7 @@ class Sample(Topology):
         size = self._size(n)
         if size == n or (self.all_first and step == 0):
             return list(range(n))
-        return sorted(sorted(range(n), key=lambda rank: random_bits(self.seed, step, rank))[:size])
+        return list(_drawn(self.seed, n, step, size))
 
     def _size(self, n: int) -> int:
         return max(1, round(self.fraction * n))
@@ -112,6 +118,11 @@ class Sample(Topology):
     def stationary(self, n: int) -> list[float]:
         """The weights of the ranks. Rounds preserve this mean only in expectation."""
         return list(self._shares) if self._shares is not None else [1.0 / n] * n
+
+
+@lru_cache(maxsize=16)
+def _drawn(seed: int, n: int, step: int, size: int) -> list[int]:
+    return sorted(sorted(range(n), key=lambda rank: random_bits(seed, step, rank))[:size])
 
 
 class Groups(Topology):

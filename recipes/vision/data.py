@@ -20,6 +20,7 @@ from .files import Images
 
 Batch = tuple[Tensor, Tensor]
 _NAMES = ("digits", "mnist", "fashion_mnist", "cifar10")
+_BORDER = 4
 
 
 def moments(pictures: Tensor) -> tuple[Tensor, Tensor]:
@@ -57,6 +58,23 @@ class PictureSet(Dataset[Batch]):
         return self.pictures[chosen] * self._scale + self._shift, self.targets[chosen]
 
 
+class AugmentedSet(PictureSet):
+    """Mirrors half of the images, and shifts each by up to four pixels into a black border."""
+
+    def __getitem__(self, index: int) -> Batch:
+        images, labels = self.__getitems__([index])
+        return images[0], labels[0]
+
+    def __getitems__(self, indices: list[int]) -> Batch:
+        height, width = self.pictures.shape[-2:]
+        crops = []
+        for padded in functional.pad(self.pictures[indices], [_BORDER] * 4):
+            top, left = torch.randint(2 * _BORDER + 1, (2,)).tolist()
+            crop = padded[:, top : top + height, left : left + width]
+            crops.append(crop.flip(-1) if torch.rand(()) < 0.5 else crop)
+        return torch.stack(crops) * self._scale + self._shift, self.targets[indices]
+
+
 class ImageData(LightningDataModule):
     """Images in memory, normalized per channel by the training set; a batch is (float images, int64 labels).
 
@@ -73,6 +91,7 @@ class ImageData(LightningDataModule):
         alpha: concentration of ``dirichlet``: 0.1 is severe, 100 nearly even. ``iid`` ignores it.
         seed: seed of the partition and of the shuffles.
         num_workers: loader processes; the images are in memory, so 0 is usually fastest.
+        augment: train on random crops and flips, as is usual for CIFAR-10.
 
     Raises:
         FileNotFoundError: the files are not there and ``download`` is off.
@@ -90,6 +109,8 @@ class ImageData(LightningDataModule):
         alpha: float = 0.5,
         seed: int = 0,
         num_workers: int = 0,
+        *,
+        augment: bool = False,
     ) -> None:
         super().__init__()
         check_choice("ImageData", "dataset", dataset, _NAMES)
@@ -102,6 +123,7 @@ class ImageData(LightningDataModule):
         self.dataset, self.root, self.download, self.batch_size = dataset, root, download, batch_size
         self.image_size, self.partition, self.alpha, self.seed = image_size, partition, alpha, seed
         self.num_workers = num_workers
+        self.augment = augment
         self._train: PictureSet | None = None
         self._val: PictureSet | None = None
         if not download:
@@ -125,7 +147,8 @@ class ImageData(LightningDataModule):
         train, val = files.digits() if found is None else files.load(self.dataset, found)
         train, val = self._resize(train), self._resize(val)
         mean, std = moments(train.pictures)
-        self._train = PictureSet(*train, mean, std)
+        kind = AugmentedSet if self.augment else PictureSet
+        self._train = kind(*train, mean, std)
         self._val = PictureSet(*val, mean, std)
 
     def train_dataloader(self) -> DataLoader[Batch]:

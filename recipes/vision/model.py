@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 from lightning.pytorch import LightningModule
@@ -14,6 +14,8 @@ from torchmetrics.classification import MulticlassAccuracy
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.tools import check_choice, check_float, check_int
 
+from .resnet20 import resnet20
+
 Option = int | float | bool | str | list[int]
 
 # A ConvNeXt of 0.2 million parameters for images of 32 x 32 and more: layer norms only, so no buffers that replicas
@@ -22,12 +24,16 @@ _TINY: dict[str, Option] = {"depths": [1, 1, 1, 1], "dims": [16, 32, 64, 128], "
 
 
 def build(model_name: str, num_classes: int, in_chans: int, pretrained: bool, options: dict[str, Option]) -> nn.Module:
-    """The timm model of that name, or the built-in one for ``tiny``.
+    """The timm model of that name, or a built-in one for ``tiny`` and ``resnet20``.
 
     Raises:
         ImportError: timm is not installed.
         ValueError: timm has no such model, or ``tiny`` is asked for with pretrained weights.
     """
+    if model_name == "resnet20":
+        if pretrained or options:
+            raise RefusalError("TimmClassifier(model_name='resnet20'): has no pretrained weights and no model_args")
+        return resnet20(num_classes, in_chans)
     try:
         import timm
     except ImportError:
@@ -50,15 +56,16 @@ class TimmClassifier(LightningModule):
     Logs ``train/loss`` every step and, over all workers, ``val/loss`` and ``val/acc`` (share of right answers).
 
     Args:
-        model_name: any name of ``timm.list_models()``, or ``tiny`` for a ConvNeXt of 0.2 million parameters.
+        model_name: any name of ``timm.list_models()``, ``resnet20``, or ``tiny`` for a ConvNeXt of 0.2 million parameters.
         num_classes: classes to tell apart.
         in_chans: channels of the images: 1 for digits and (Fashion-)MNIST, 3 for CIFAR-10.
-        lr: learning rate, constant.
+        lr: the largest learning rate.
         weight_decay: decay of the matrices and kernels; vectors (norms, biases) have none.
         optimizer: ``adamw``, or ``sgd``.
         momentum: of ``sgd``; 0 where the plan has momentum of its own. ``adamw`` ignores it.
         pretrained: start from timm's weights, which timm downloads.
         model_args: further arguments of the timm model, such as ``{"drop_path_rate": 0.1}``.
+        schedule: ``constant``, or ``steps``: a warm-up over a 60th of the run, and a tenth after half and three quarters of it.
 
     Raises:
         ImportError: timm is not installed.
@@ -76,6 +83,8 @@ class TimmClassifier(LightningModule):
         momentum: float = 0.9,
         pretrained: bool = False,
         model_args: dict[str, Option] | None = None,
+        *,
+        schedule: Literal["constant", "steps"] = "constant",
     ) -> None:
         super().__init__()
         check_int("TimmClassifier", "num_classes", num_classes, 2)
@@ -84,6 +93,7 @@ class TimmClassifier(LightningModule):
         check_float("TimmClassifier", "weight_decay", weight_decay, 0.0)
         check_choice("TimmClassifier", "optimizer", optimizer, ("adamw", "sgd"))
         check_float("TimmClassifier", "momentum", momentum, 0.0, 1.0, open_high=True)
+        self.schedule = check_choice("TimmClassifier", "schedule", schedule, ("constant", "steps"))
         self.save_hyperparameters()
         self.lr, self.weight_decay, self.optimizer, self.momentum = lr, weight_decay, optimizer, momentum
         self.model = build(model_name, num_classes, in_chans, pretrained, model_args or {})
@@ -108,7 +118,24 @@ class TimmClassifier(LightningModule):
         self.log("val/loss", functional.cross_entropy(logits, labels), sync_dist=True, batch_size=len(labels))
         self.log("val/acc", self.accuracy, on_step=False, on_epoch=True, prog_bar=True)
 
-    def configure_optimizers(self) -> torch.optim.Optimizer:
+    def configure_optimizers(self) -> Any:
+        """Return the optimizer, with its schedule if it has one."""
+        optimizer = self._optimizer()
+        if self.schedule == "constant":
+            return optimizer
+        steps = self.trainer.estimated_stepping_batches
+        if not 0 < steps < float("inf"):
+            raise RefusalError(
+                "TimmClassifier(schedule='steps'): needs the length of the run; set max_steps or max_epochs"
+            )
+
+        def factor(step: int) -> float:
+            decays = sum(step >= share * steps for share in (0.5, 0.75))
+            return min(1.0, 60 * (step + 1) / steps) * 0.1**decays
+
+        return [optimizer], [{"scheduler": torch.optim.lr_scheduler.LambdaLR(optimizer, factor), "interval": "step"}]
+
+    def _optimizer(self) -> torch.optim.Optimizer:
         """The optimizer in two groups: kernels and matrices with decay, vectors without."""
         weights = [p for p in self.parameters() if p.requires_grad]
         groups = [

@@ -25,12 +25,15 @@ MODEL = 4 * WEIGHTS
 @pytest.mark.parametrize(
     ("method", "message", "copies"),
     [
-        ("ddp", MODEL, 1.5),
+        ("ddp", MODEL, 2),
         (plans.gossip(dopt.Ring()), MODEL, 2),
-        (dopt.Plan([dopt.Sync(codec=dopt.FP16(), transport="all_gather")]), MODEL / 2, 3),
-        (dopt.Plan([dopt.Sync(transport="two_phase")]), MODEL, 1.5),
+        (dopt.Plan([dopt.Sync(codec=dopt.FP16(), transport="all_gather")]), MODEL / 2, 2),
+        (dopt.Plan([dopt.Sync(transport="two_phase")]), MODEL, 2),
+        (plans.fedavg(1, 0.5), MODEL / 2, 2),
+        (plans.lo_fi(), MODEL / 2, 2),
+        ("gossip", MODEL, 1),
     ],
-    ids=["all-reduce", "neighbors", "all-gather", "two phases"],
+    ids=["all-reduce", "neighbors", "all-gather", "two phases", "half of the clients", "at the end", "one neighbor"],
 )
 def test_an_upload_counts_each_message_once(method: Any, message: float, copies: float) -> None:
     last = curve(method, ranks=4, steps=2, count="upload")[-1]
@@ -40,11 +43,49 @@ def test_an_upload_counts_each_message_once(method: Any, message: float, copies:
 def test_a_budget_equals_the_steps_that_it_pays_for() -> None:
     link = dopt.Link(1, 10)
     run = partial(curve, plans.local_sgd(4), link=link, step_seconds=0.5)
-    expected = run(steps=19)
-    assert expected[-1]["seconds"] == pytest.approx(19 * 0.5 + 4 * link.all_reduce(MODEL, 2))
-    assert run(steps=None, bytes=4 * MODEL) == expected
+    expected = run(steps=16)
+    assert run(steps=19) == run(steps=None, rounds=4) == run(steps=None, epochs=4) == expected
+    assert [point["step"] for point in run(steps=16, validations=7)] == [4, 8, 12, 16]
+    assert expected[-1]["seconds"] == pytest.approx(16 * 0.5 + 4 * 2 * (link.latency + link.transfer(MODEL)))
+    assert run(steps=None, bytes=9 * MODEL) == expected
     assert run(steps=100, seconds=expected[-1]["seconds"]) == expected
     assert run(steps=3, bytes=1e9)[-1]["step"] == 3
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        *(dopt.Plan([dopt.Sync(transport=way)]) for way in ("all_gather", "two_phase")),
+        plans.fedavg(1, 0.5),
+        plans.fedavg(1, 0.25),
+    ],
+)
+def test_a_global_mean_takes_the_same_time_by_any_transport(method: Any) -> None:
+    run = partial(curve, ranks=4, link=dopt.Link(1, 10), step_seconds=0.0)
+    assert run(method)[-1]["seconds"] == pytest.approx(run("ddp")[-1]["seconds"])
+
+
+def test_a_target_ends_a_run_and_counts_its_rounds() -> None:
+    whole = curve(plans.local_sgd(2), steps=12, validations=6)
+    result = compared(plans.local_sgd(2), steps=12, target=whole[2]["loss"], lr=[1e-6, 0.1])
+    assert result.runs("it")[0].curve == whole[:3]
+    assert result.scores("it") == [3]
+    assert "rounds to" in str(result)
+
+
+def test_test_data_are_measured_once_and_choose_nothing() -> None:
+    train, val, test = Data().train_dataloader(), Data().val_dataloader(), Data(9).val_dataloader()
+    first, last = curve(data=(train, val, test))
+    assert "test/loss" not in first
+    assert last["loss"] == curve(data=(train, val))[-1]["loss"]
+    assert last["test/loss"] == curve(data=(train, test))[-1]["loss"]
+
+
+def test_a_second_option_is_tuned_with_its_own_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Comparison, "save", lambda *_: None)
+    budget = {"steps": None, "bytes": 4 * MODEL}
+    result = compared("local_sgd", tune={"it": {"sync_every": [1, 3]}}, folder=tmp_path, **budget)
+    assert [trial.curve for trial in result.trials] == [curve(plans.local_sgd(n), **budget) for n in (1, 3)]
 
 
 def test_a_given_module_is_copied_and_gets_the_rate() -> None:
@@ -129,6 +170,12 @@ SHARED = Net()
         ("steps", {"steps": None}),
         ("bytes", {"bytes": 1}),
         ("ranks", {"ranks": 1}),
+        ("partition", {"partition": [[0, 1], []]}),
+        ("partition", {"partition": [[0, 1], [99]]}),
+        ("local_epochs", {"local_epochs": 1}),
+        ("rounds", {"method": "slow_link", "rounds": 2}),
+        ("test_dataloader", {"test": True}),
+        ("tune", {"tune": {"it": {"beta": [1, 2]}}}),
         ("alpha", {"alpha": 0.1}),
         ("lr", {"lr": 0.1}),
         ("lr", {"lr": [0.1], "module": lambda: Net()}),
@@ -185,11 +232,22 @@ def test_the_command_writes_the_results_of_the_call(tmp_path: Path) -> None:
     _, row = csv.DictReader((tmp_path / "table.csv").read_text().splitlines())
     assert float(row["loss"]) == pytest.approx(statistics.mean(expected.scores("it")))
     assert float(row["loss_std"]) == pytest.approx(statistics.stdev(expected.scores("it")))
-    assert len((tmp_path / "curves.csv").read_text().splitlines()) == 1 + 2 * 2 * 2 * 4
+    assert len((tmp_path / "curves.csv").read_text().splitlines()) == 1 + 2 * 2 * (4 + 2)
     assert (tmp_path / "figure.pdf").read_bytes().startswith(b"%PDF")
+    assert b"/Type3" not in (tmp_path / "figure.pdf").read_bytes()
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert all(cell in page for cell in expected.table()[1][0])
     assert '"name": "Patch"' in page
+
+
+@pytest.mark.slow
+def test_the_command_tunes_options_and_weighs_clients(tmp_path: Path) -> None:
+    words = "--method fedavg fraction=0.5,1.0 label=it -n 4 --partition dirichlet --local_epochs 2 --rounds 2 --seeds 1"
+    cli.run([*TASK.split(), *words.split(), "-o", str(tmp_path)])
+    (row,) = csv.DictReader((tmp_path / "table.csv").read_text().splitlines())
+    plan = plans.fedavg(fraction=float(row["fraction"]), counts="data")
+    expected = compared(plan, ranks=4, partition="dirichlet", local_epochs=2, rounds=2, steps=None)
+    assert [float(row["loss"])] == pytest.approx(expected.scores("it"))
 
 
 @pytest.mark.parametrize(

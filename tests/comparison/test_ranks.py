@@ -17,7 +17,23 @@ from lightning_dopt import plans
 from lightning_dopt.comparison import runs
 from tests.support.compared import Data, Net, compared, curve
 
+
+class InEpochs(Net):
+    def configure_optimizers(self) -> Any:
+        assert self.trainer.max_epochs == 5
+        optimizer = torch.optim.SGD(self.parameters(), self.lr)
+        return [optimizer], [torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, self.trainer.max_epochs)]
+
+
+class WithTest(Data):
+    def test_dataloader(self) -> DataLoader:
+        return DataLoader(TensorDataset(self.features[20:], self.labels[20:]), 9)
+
+
 CASES = {
+    "drawn clients": (plans.fedavg(3, 0.6, counts="data"), partial(Net, norm=True, momentum=0.5), {}),
+    "own models": (dopt.GossipStrategy(dopt.RandomPairs(), evaluate="local"), InEpochs, {}),
+    "clipping by the plan": ("distributed_lion", Net, {"gradient_clip_val": 0.05}),
     "buffers": (plans.diloco(3, codec=dopt.Int8()), partial(Net, norm=True, momentum=0.5), {}),
     "accumulation and clipping": (
         plans.compressed_ddp(dopt.ErrorFeedback(dopt.TopK(0.3))),
@@ -35,10 +51,15 @@ CASES = {
 def test_simulated_ranks_equal_real_ones(case: str) -> None:
     method, module, trainer = CASES[case]
     options = {"ranks": 3, "steps": 13, "validations": 4, "partition": "dirichlet", "seeds": [5], "trainer": trainer}
-    simulated, real = (curve(method, module, real=real, **options) for real in (False, True))
-    assert [point["step"] for point in real] == [4, 7, 10, 13]
+    simulated, real = (curve(method, module, WithTest(), test=True, real=real, **options) for real in (False, True))
+    has_rounds = case in ("buffers", "drawn clients")
+    assert [point["step"] for point in real] == ([3, 6, 9, 12] if has_rounds else [4, 7, 10, 13])
     for one, other in zip(simulated, real, strict=True):
         assert (one.pop("real_ranks"), other.pop("real_ranks")) == (0, 1)
+        for name in [
+            name for name in one if name.endswith("test/in_epoch")
+        ]:  # real ranks test after the last epoch has ended
+            del one[name], other[name]
         assert one == pytest.approx(other, rel=1e-5)
 
 
@@ -121,7 +142,7 @@ class Custom(torch.optim.SGD):
         ("accuracy", {"module": doing(lambda self: self.accuracy(torch.eye(3), torch.arange(3)))}),
         ("own samples", {"data": OwnValidation()}),
         ("precision", {"trainer": {"precision": "bf16-mixed"}}),
-        ("evaluate", {"method": dopt.GossipStrategy(evaluate="local")}),
+        ("evaluate", {"method": dopt.DiLoCoStrategy(2, evaluate="anchor")}),
         ("AsyncGossipStrategy", {"method": "async_gossip"}),
     ],
 )

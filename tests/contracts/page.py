@@ -112,6 +112,17 @@ Other seeds change the second line by 300, the same way for all strategies. scvi
 the strategy's name contains "ddp" or it is an object,
 so give it `dopt.GossipStrategy()`, not `"gossip"`.
 
+Five more projects also save and load their models in their own ways, and the loaded model must answer as the trained one.
+These are single short runs, with one learning rate for all strategies, so they show that it works and rank nothing.
+
+| project | steps | `ddp` | `gossip` | `compressed_ddp` | `slow_link` |
+|---|---|---|---|---|---|
+| DeepForest: RetinaNet finds trees, loss | 10 | 2.63 | 2.63 | 2.63 | 2.67 |
+| PINA: a network solves Poisson's equation, loss | 320 | 8.23 | 8.59 | 8.18 | @PINA |
+| mlcolvar: an autoencoder, loss | 250 | 0.042 | 0.043 | 0.043 | 0.035 |
+| RecTools: SASRec, hit rate (more is better) | 80 | 0.73 | 0.50 | 0.74 | 0.88 |
+| TorchUncertainty: a packed ensemble, accuracy (more is better) | 110 | 0.88 | 0.88 | 0.88 | 0.89 |
+
 `make projects` also trains three projects under `dopt host` and `dopt join`, on two CPU machines over loopback. In one run each,
 both machines had the same result, and passed [the self-check](self_check.md).
 

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import re
-import shutil
-import subprocess
 import sys
 
 import pytest
 import torch
 
 from tests.loops.jobs import fit_epochs
-from tests.support import forked, tools
+from tests.support import forked
+from tests.support.local_ray import run_with_ray
 from tests.support.ports import free_port
 from tests.support.repository import ROOT
 from tests.support.trainer_tools import on_ranks
@@ -62,24 +60,7 @@ def test_torchrun_starts_the_loop_of_the_guide_again(tmp_path):
 
 @pytest.mark.timeout(900)
 def test_ray_train_starts_a_trainer_again(tmp_path):
-    """Ray runs in a network namespace with only loopback: it would probe other addresses to find its own, and its cloud."""
-    if importlib.util.find_spec("ray") is None:  # an import would leave Ray in this process
-        pytest.importorskip("ray")
-    alone = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc"]
-    if not (shutil.which("ip") and shutil.which("unshare")) or subprocess.run([*alone, "true"]).returncode:
-        tools.missing("Ray is only started in a network namespace")
-    environment = os.environ | {
-        "RAY_USAGE_STATS_ENABLED": "0",
-        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # on any system: the node's address is loopback
-        "RAY_enable_worker_prestart": "0",
-        "RAY_worker_niceness": "0",  # or other tests starve them
-        "GLOO_SOCKET_IFNAME": "lo",
-        "PYTHONPATH": str(ROOT),
-    }
-    job = [sys.executable, "-m", "tests.loops.ray_job", tmp_path]
-    command = [*alone, "sh", "-c", 'ip link set lo up && "$@"', "-", *job]
-    ended = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=850)
-    assert ended.returncode == 0, ended.stderr[-6000:]
+    run_with_ray("tests.loops.ray_job", tmp_path)
     for rank, (whole, _) in enumerate(on_ranks(lambda rank: fit_epochs())):
         again, first = torch.load(tmp_path / f"{rank}.pt")
         assert first == 11

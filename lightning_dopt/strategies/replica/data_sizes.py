@@ -1,4 +1,4 @@
-"""Weight the ranks of weighted gossip by the sizes of their training data."""
+"""Weight the ranks of weighted gossip or federated averaging by the sizes of their training data."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ def with_data_sizes(plan: Plan, trainer: Trainer, begun: str | None) -> Plan:
     """
     if stored := _STORED.search(begun or ""):
         weights = ast.literal_eval(stored[2])
-        rank_zero_info(f"Weighted gossip: the resumed run keeps its weights {_as_shares(weights)}.")
+        rank_zero_info(f"The resumed run keeps its weights {_as_shares(weights)}.")
         return data_weights.with_weights(plan, **{stored[1]: weights})
 
     counts: list[Any] = plain.all_gather(_examples(trainer))
     if None in counts:
         return data_weights.with_equal_weights(plan, len(counts) // plan.within)
     if 0 in counts:
-        raise RefusalError(f"weighted gossip: rank {counts.index(0)} has no training examples; give each rank some")
+        raise RefusalError(f"counts='data': rank {counts.index(0)} has no training examples; give each rank some")
     counts = [sum(counts[first : first + plan.within]) for first in range(0, len(counts), plan.within)]
     owners = "ranks" if plan.within == 1 else "machines"
     sizes = ", ".join(map(str, counts))
-    rank_zero_info(f"Weighted gossip: the {owners} have {sizes} examples, so their weights are {_as_shares(counts)}.")
+    rank_zero_info(f"The {owners} have {sizes} examples, so their weights are {_as_shares(counts)}.")
     graphs = [part for part in data_weights.components(plan) if isinstance(part, UndirectedGraph)]
     if graphs and trainer.is_global_zero:
         rule: Any = getattr(data_weights.uncounted(plan)[0], "rule", "metropolis")
@@ -58,12 +58,13 @@ def _examples(trainer: Trainer) -> int | None:
     """Count the examples that this rank draws from; ``None`` for a stream without a length."""
     loaders = _private_loops.new_training_loaders(trainer)
     try:
-        return sum(map(_size, loaders))
+        return sum(map(samples_of, loaders))
     except (TypeError, NotImplementedError):
         return None
 
 
-def _size(loader: Any) -> int:
+def samples_of(loader: Any) -> int:
+    """Count the examples that a loader draws from."""
     # The length of a loader says little, since ranks with less data repeat theirs to take equally many steps.
     batches = getattr(loader, "batch_sampler", None)
     for sampler in (batches, getattr(batches, "sampler", None), getattr(loader, "sampler", None)):
