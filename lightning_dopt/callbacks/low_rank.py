@@ -32,6 +32,7 @@ from lightning_dopt.lowrank import factor_rates, in_checkpoints, notes, report
 from lightning_dopt.lowrank.choice import DEFAULT_BLOCKS
 from lightning_dopt.lowrank.convert import Conversion, check_init, conversions, convert_as
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
+from lightning_dopt.lowrank.lost_writes import LostWrites
 from lightning_dopt.lowrank.matrices import joined
 from lightning_dopt.lowrank.method import Method
 from lightning_dopt.lowrank.ranks import Rank
@@ -78,6 +79,7 @@ class LowRank(Callback):
 
     init: Literal["random", "svd"] = "random"  # also for pickles without them
     factor_lr = 1.0
+    _writes: LostWrites | None = None
 
     def __init__(
         self,
@@ -169,12 +171,23 @@ class LowRank(Callback):
         )
 
     def _setup_optimizers(self, setup: Callable[[Trainer], None], trainer: Trainer) -> None:
+        LostWrites.active = self._writes = LostWrites()
         with factor_rates.own_groups(report.factors_of(trainer.lightning_module), self.factor_lr):
             setup(trainer)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Leave the strategy as it was."""
         vars(trainer.strategy).pop("setup_optimizers", None)
+        low_rank_checks.warn_of_lost_writes(self._writes)
+        LostWrites.active = self._writes = None
+
+    def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
+        """Stop watching for writes."""
+        LostWrites.active = self._writes = None
+
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Warn of writes that had no effect."""
+        low_rank_checks.warn_of_lost_writes(self._writes)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Begin to check the first step."""
@@ -184,6 +197,7 @@ class LowRank(Callback):
 
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer) -> None:
         """Give the factors their share of the learning rate, whatever a schedule has set."""
+        LostWrites.active = self._writes
         factor_rates.follow(optimizer, self.factor_lr)
         if self._first_step is not None:
             self._first_step.note_gradients(pl_module)
@@ -199,6 +213,8 @@ class LowRank(Callback):
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         """Let Grass measure the rows in a step after which it selects."""
+        if self._first_step is None:
+            LostWrites.active = None  # later forward passes do what the first has done
         step, last = trainer.global_step, self._restarted
         if isinstance(self.method, lowrank.Grass) and not 0 < last <= step < last + self.method.every - 1:
             self.method.measure(pl_module)
@@ -212,6 +228,7 @@ class LowRank(Callback):
         if self._first_step is not None and step > self._first_step.step:
             self._first_step.check(pl_module, trainer.optimizers)
             self._first_step = None
+            low_rank_checks.warn_of_lost_writes(self._writes)
         if self._measured_from not in (None, step):
             self._measured_from = None
             if lowrank.Grass.select(pl_module, trainer.optimizers, partial(_total, trainer)):

@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 
 from lightning_dopt.lightning import LightningModule, rank_zero_warn
 from lightning_dopt.lowrank.convert import conversions
+from lightning_dopt.lowrank.lost_writes import LostWrites
 from lightning_dopt.lowrank.report import count, factors_of
 
 _AVERAGES = {"WeightAveraging", "StochasticWeightAveraging"}
@@ -45,6 +46,15 @@ def renew_averages(trainer: Any, module: LightningModule, before: dict[str, Layo
                 "calling lowrank.convert yourself, or in on_fit_start"
             )
             return
+
+
+def warn_of_lost_writes(writes: LostWrites | None) -> None:
+    """Warn if the user's code has changed a product of factors."""
+    if writes is not None and writes.any():
+        rank_zero_warn(
+            "LowRank: your code has written into the weight of a converted layer, which has no effect, since that weight is "
+            "computed from factors; leave the layer out with targets="
+        )
 
 
 class FirstStep:

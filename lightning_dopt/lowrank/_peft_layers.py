@@ -7,6 +7,8 @@ from typing import Any
 from peft.tuners import lora
 from torch import Tensor
 
+from lightning_dopt.lowrank.lost_writes import watched
+
 
 class _WholeWeight:
     @property
@@ -17,7 +19,8 @@ class _WholeWeight:
             return weight
         b, a = (factor["default"].weight.flatten(1) for factor in (self.lora_B, self.lora_A))
         change = (b @ a).to(weight.dtype) * self.scaling["default"]
-        return weight + (change.T if getattr(self, "fan_in_fan_out", False) else change.view_as(weight))
+        change = change.T if getattr(self, "fan_in_fan_out", False) else change.view_as(weight)
+        return watched(weight + change, weight)
 
 
 class Linear(_WholeWeight, lora.Linear):

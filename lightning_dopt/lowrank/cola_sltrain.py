@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float
+from lightning_dopt.lowrank.lost_writes import watched
 from lightning_dopt.lowrank.method import Factors, Method, best_factors
 
 _ACTIVATIONS: dict[str, Callable[[Tensor], Tensor]] = {
@@ -137,7 +138,7 @@ class SparseLinear(Factors):
     def weight(self) -> Tensor:
         """``W``."""
         weight = _weight(self.a, self.b, self.values, self.support, self.scale).to(self.a.dtype)
-        return weight.T if self.transposed else weight
+        return watched(weight.T if self.transposed else weight, self.a)
 
     def forward(self, x: Tensor) -> Tensor:
         """Map (..., in) to (..., out)."""

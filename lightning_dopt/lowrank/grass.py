@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.compress._precision import full_precision
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.lowrank.lost_writes import watched
 from lightning_dopt.lowrank.method import Method
 
 
@@ -141,7 +142,7 @@ class GrassLinear(nn.Module):
         weight = self.add_change(self.frozen.clone())
         if self.scores is not None and weight.requires_grad:
             weight.register_hook(self._score_whole)  # type: ignore[no-untyped-call]
-        return weight.T if self.transposed else weight
+        return watched(weight.T if self.transposed else weight, self.change)
 
     def _score_whole(self, gradient: Tensor) -> None:
         if self.scores is not None:

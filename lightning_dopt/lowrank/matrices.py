@@ -107,7 +107,9 @@ def obstacles(model: nn.Module) -> dict[str, str]:
     for matrix in matrices(model):
         weight = matrix.weight
         if not weight.requires_grad:
-            found[matrix.path] = "is frozen"
+            found[matrix.path] = (
+                "is frozen; do without adapters that freeze it, or call lowrank.convert before you freeze it"
+            )
         elif uses[id(weight)] > 1:
             found[matrix.path] = "shares its weight"
         elif type(weight) is not nn.Parameter or not weight.is_floating_point():

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from lightning_dopt._utils.checks import check_flag
 from lightning_dopt._utils.part import Part
+from lightning_dopt.lowrank.lost_writes import watched
 from lightning_dopt.lowrank.matrices import Matrix
 from lightning_dopt.lowrank.ranks import TargetLayer
 
@@ -140,7 +141,7 @@ class FactoredLinear(Factors):
     def weight(self) -> Tensor:
         """The product of the factors, for models that read it instead of calling the layer."""
         weight = (self.b @ self.a).to(self.a.dtype)
-        return weight.T if self.transposed else weight
+        return watched(weight.T if self.transposed else weight, self.a)
 
     @torch.no_grad()
     def approximate(self, weight: Tensor) -> None:

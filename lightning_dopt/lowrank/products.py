@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from lightning_dopt.lowrank import _private
+from lightning_dopt.lowrank.lost_writes import watched
 from lightning_dopt.lowrank.matrices import CONVOLUTIONS, Matrix
 from lightning_dopt.lowrank.method import best_factors
 
@@ -56,7 +57,8 @@ class WeightFactors(nn.Module):
     def forward(self) -> Tensor:
         """Return the weight, in the type that it would have as a parameter."""
         # A rank may hold only some of the experts.
-        return (self.b @ self.a).to(self.a.dtype).view(-1, *self.shape[1:])
+        product = (self.b @ self.a).to(self.a.dtype).view(-1, *self.shape[1:])
+        return watched(product, self.a)
 
     def extra_repr(self) -> str:
         """Shape and rank."""

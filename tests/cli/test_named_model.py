@@ -54,4 +54,5 @@ def test_bytes_inside_a_site_do_not_count():
         text = simulate(f"slow_link --sync_every 8 --steps 80 --parameters 1M {options}".split())
         return float(re.search(r"([\d.]+) times fewer bytes", text)[1])
 
-    assert 0.7 < saving("-n 8 --within 4") / saving("-n 2") <= 1
+    ring = 2 * 7 / 8  # the gradients that leave a machine under DDP with eight ranks
+    assert 0.7 < saving("-n 8 --within 4") / ring / saving("-n 2") <= 1

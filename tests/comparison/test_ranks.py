@@ -51,14 +51,15 @@ CASES = {
 def test_simulated_ranks_equal_real_ones(case: str) -> None:
     method, module, trainer = CASES[case]
     options = {"ranks": 3, "steps": 13, "validations": 4, "partition": "dirichlet", "seeds": [5], "trainer": trainer}
+    if case == "own models":
+        options["ranks"] = 4  # a real clock does not know that its partner has rested
     simulated, real = (curve(method, module, WithTest(), test=True, real=real, **options) for real in (False, True))
     has_rounds = case in ("buffers", "drawn clients")
     assert [point["step"] for point in real] == ([3, 6, 9, 12] if has_rounds else [4, 7, 10, 13])
     for one, other in zip(simulated, real, strict=True):
         assert (one.pop("real_ranks"), other.pop("real_ranks")) == (0, 1)
-        for name in [
-            name for name in one if name.endswith("test/in_epoch")
-        ]:  # real ranks test after the last epoch has ended
+        # Real ranks test after the last epoch has ended.
+        for name in [name for name in one if name.endswith("test/in_epoch")]:
             del one[name], other[name]
         assert one == pytest.approx(other, rel=1e-5)
 

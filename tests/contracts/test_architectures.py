@@ -1,52 +1,19 @@
-"""Models of 29 families, called as their users call them: under three names beside DDP, and in a pipeline beside one process."""
+"""Models of 29 families, called as their users call them, in a pipeline beside one process."""
 
 import copy
 
 import pytest
 import torch
 from lightning.pytorch import LightningModule
-from torch import nn
-from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
 import lightning_dopt as dopt
 from tests.lowrank.families import FAMILIES
 from tests.support.trainer_tools import flat, on_ranks, trainer
 from tests.support.versions import SPLIT_MODELS
+from tests.sweeps.architectures import SAMPLES, loss_on, sample, without_noise
 
 pytestmark = [pytest.mark.slow, SPLIT_MODELS]
-SAMPLES = 8
-
-
-def without_noise(name):
-    """Build a model that draws no random numbers, and in which no sample sees another."""
-    torch.manual_seed(0)
-    model = FAMILIES[name][0]()
-    for part in model.modules():
-        if isinstance(part, nn.Dropout):
-            part.p = 0.0
-        if isinstance(part, nn.BatchNorm2d):
-            part.eval()
-        for holder in (part, getattr(part, "config", part)):
-            for key, value in vars(holder).items():
-                if "drop" in key and isinstance(value, float):
-                    setattr(holder, key, 0.0)
-    return model
-
-
-def sample(name, index):
-    """Texts have different lengths, and every other one is padded on the left."""
-    made = {key: value[index % 2].clone() for key, value in FAMILIES[name][1].items()}
-    for key, value in made.items():
-        if value.is_floating_point():
-            made[key] = value.roll(index, -1)
-    if "input_ids" in made:
-        mask = torch.arange(10) < 10 - index % 5
-        if index % 2 and "pixel_values" not in made:
-            mask = mask.flip(0)
-        made["attention_mask"] = mask.long()
-        made["labels"] = made["input_ids"].masked_fill(~mask, -100)
-    return made
 
 
 class Module(LightningModule):
@@ -55,11 +22,7 @@ class Module(LightningModule):
         self.model = copy.deepcopy(model)
 
     def training_step(self, batch):
-        output = self.model(**batch)
-        if "labels" in batch:
-            return output.loss
-        logits = getattr(output, "logits", output).flatten(0, -2)
-        return cross_entropy(logits, torch.ones(len(logits), dtype=torch.int64))
+        return loss_on(self.model, batch)
 
     def validation_step(self, batch):
         self.log("val_loss", self.training_step(batch), sync_dist=True)
@@ -79,19 +42,6 @@ def train(name, model, strategy, devices=2, steps=2):
 
 def distance(change, wanted):
     return float((change - wanted).norm() / wanted.norm())
-
-
-@pytest.mark.parametrize("name", FAMILIES)
-def test_replicas_learn_what_they_learn_under_ddp(name):
-    model = without_noise(name)
-    strategies = ("ddp_find_unused_parameters_true", "gossip", "compressed_ddp", "slow_link")
-    first, second = on_ranks(lambda _: [train(name, model, strategy) for strategy in strategies])
-    for (own, _), (other, _) in zip(first, second, strict=True):
-        assert torch.equal(own, other)
-    ddp, gossip, compressed, slow_link = (change for change, _ in first)
-    assert distance(gossip, ddp) < 0.01
-    assert distance(compressed, ddp) < 0.05
-    assert torch.cosine_similarity(slow_link, ddp, dim=0) > 0.3
 
 
 @pytest.mark.parametrize("name", FAMILIES)

@@ -155,6 +155,18 @@ class LoopDriver:
         """The names for :meth:`resume_leaving_out`."""
         return sorted(map(plain_name, self.unstepped.left_out))
 
+    @property
+    def trained(self) -> list[str]:
+        """The names for :meth:`switched_since`."""
+        return sorted(map(plain_name, self.index.trainable))
+
+    def switched_since(self, trained: Collection[str]) -> list[nn.Parameter]:
+        """Return the weights that only one of a checkpoint and this engine trains; none if the checkpoint has no such names."""
+        weights = {plain_name(name): weight for name, weight in self.module.named_parameters()}
+        if self._plan is None or not trained or not weights.keys() >= set(trained):
+            return []
+        return [weights[name] for name in set(trained).symmetric_difference(self.trained)]
+
     def follow_trained(self, reconnect: Callable[[], None]) -> bool:
         """Continue the plan with the parameters that are trained now, and return whether these are others. Collective.
 

@@ -282,6 +282,7 @@ class ReplicaCheckpoints:
             "state_dict": self._state_dict(),
             "engine": engine.state_dict(),
             "unstepped": strategy.left_out,
+            "trained": strategy.trained,
             "averages_buffers": engine.buffer_runner is not None,
             "pace": strategy.pacer.state_dict() if strategy.pacer is not None else None,
             "resume": self.resume.save_state(self._trainer),
@@ -373,12 +374,13 @@ class ReplicaCheckpoints:
         state, self._restored = self._restored, None
         schedules, self._schedules = self._schedules, None
         if state is not None:
-            self.strategy.resume_leaving_out(state.get("unstepped", ()))
+            with self.strategy.with_saved_parameters(state.get("unstepped", ()), state.get("trained", ())):
+                self._load_engine(state)
+        elif schedules is not None and self.strategy.engine is not None:
+            self.strategy.engine.load_schedules(schedules)
+
+    def _load_engine(self, state: State) -> None:
         engine = self.strategy.engine
-        if schedules is not None and engine is not None:
-            engine.load_schedules(schedules)
-        if state is None:
-            return
         assert engine is not None
         with replica_files.same_format(self._restored_from, {}):
             # For another plan, the engine raises the better error.

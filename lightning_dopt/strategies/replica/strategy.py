@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import cached_property
 from typing import Any, Literal
@@ -141,6 +142,8 @@ class ReplicaStrategy(Collectives):
     # setup() creates these for each fit.
     consensus: ConsensusModel | None = None
     pacer: Pacer | None = None
+    trained: Sequence[str] = ()
+    """The names of the weights that the plan has."""
     left_out: Sequence[str] = ()
     """The weights that require a gradient, and that the plan leaves out since nothing steps them."""
     _changes: Changes | None = None
@@ -396,6 +399,7 @@ class ReplicaStrategy(Collectives):
             self._changes.reset()
         self.engine = self.driver.engine
         self.left_out = self.driver.left_out
+        self.trained = self.driver.trained
         self.consensus = self.consensus_class(self.engine, module)
         self.consensus.evaluate = self.evaluate
         self.consensus.is_last_step = self._is_last_step
@@ -614,10 +618,23 @@ class ReplicaStrategy(Collectives):
             if self._begun:
                 self.driver.unstepped.compare()
 
-    def resume_leaving_out(self, names: Collection[str]) -> None:
-        """Give the engine the weights that it had when a checkpoint was saved."""
-        if self.driver is not None and self.driver.resume_leaving_out(names):
+    @contextmanager
+    def with_saved_parameters(self, left_out: Collection[str], trained: Collection[str]) -> Iterator[None]:
+        """Within the block, the engine has the weights that it had when a checkpoint was saved.
+
+        Hooks may freeze or unfreeze layers again. The plan follows what is trainable at the first step.
+        """
+        driver = self.driver
+        if driver is not None and driver.resume_leaving_out(left_out):
             self._connect()
+        switched = driver.switched_since(trained) if driver is not None else []
+        with ExitStack() as stack:
+            for weight in switched:
+                stack.callback(weight.requires_grad_, weight.requires_grad)
+                weight.requires_grad_(not weight.requires_grad)
+            if switched:
+                self._connect()
+            yield
 
     def after_epoch(self) -> None:
         """Check that all ranks have come to the end of the epoch."""

@@ -435,9 +435,11 @@ def test_refused_before_processes_start(make: Any, message: str) -> None:
 def test_refused_when_training_starts() -> None:
     """In one process, which is enough for what is wrong with a module."""
 
-    def refusal(module: LightningModule, strategy: PipelineStrategy | None = None, **options: Any) -> str:
+    def refusal(
+        module: LightningModule, strategy: PipelineStrategy | None = None, loader: Any = None, **options: Any
+    ) -> str:
         with pytest.raises(ValueError, match="PipelineStrategy") as error:
-            trainer(strategy or PipelineStrategy(), 1, max_epochs=1, **options).fit(module, data())
+            trainer(strategy or PipelineStrategy(), 1, max_epochs=1, **options).fit(module, loader or data())
         return str(error.value)
 
     def job(rank: int) -> list[str]:
@@ -448,6 +450,7 @@ def test_refused_when_training_starts() -> None:
         with pytest.raises(ValueError, match="Clapping") as error:
             trainer(packed("fu"), 1, max_epochs=1).fit(Numbered(), [data(), data()])
         several = str(error.value)
+        trainer(PipelineStrategy(balance="time"), 1, max_epochs=1).fit(Classifier(), data())  # its example is a batch
         with pytest.raises(ValueError, match="outputs") as error:
             trainer(PipelineStrategy(outputs="last"), 1).test(Classifier(), data())
         twice = str(error.value)
@@ -458,7 +461,7 @@ def test_refused_when_training_starts() -> None:
             refusal(torch.compile(Classifier())),
             refusal(Outside()),
             refusal(Classifier(), PipelineStrategy(network="net")),
-            refusal(Classifier(), PipelineStrategy(balance="time")),
+            refusal(Classifier(), PipelineStrategy(balance="time"), loader=iter(data())),
             refusal(Classifier(), callbacks=[StochasticWeightAveraging(0.1)]),
             refusal(lbfgs),
             refusal(stale),

@@ -1,0 +1,26 @@
+"""The public lists."""
+
+from functools import cache
+from importlib import import_module
+
+TITLES = {
+    "trainer_features": "callbacks, precisions and tuner of Lightning",
+    "schedulers": "schedulers of torch and timm",
+    "optimizers": "optimizers of torch, timm and transformers",
+    "layers": "layers of `torch.nn`",
+    "adapters": "methods of peft",
+    "architectures": "architectures, mostly of transformers",
+    "timm_families": "families of timm",
+    "diffusion": "models of diffusers",
+    "detection": "detectors of torchvision",
+}
+WITHOUT_CONTROL = {
+    **dict.fromkeys(("BatchSizeFinder", "scale_batch_size"), "Lightning refuses it on several ranks"),
+    **dict.fromkeys(("transformer-engine", "transformer-engine-float16", "SyncBatchNorm"), "it needs a GPU"),
+}
+"""The entries that also fail without this package."""
+
+
+@cache
+def cases(name):
+    return import_module(f"tests.sweeps.{name}").cases()

@@ -1,0 +1,59 @@
+"""The sweeps as tests. Each slice takes other entries of each list, and ``make sweeps`` takes all."""
+
+import random
+
+import pytest
+
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.lowrank.method import FactoredLinear
+from tests.support.full import FULL
+from tests.sweeps import harness, lists
+from tests.sweeps.cases import Case
+from tests.sweeps.harness import CRASHES, REFUSED, WORKS, WRONG, Trial
+
+pytestmark = pytest.mark.slow
+SAMPLE = 10
+NEEDS = {"optimizers": "transformers", "architectures": "transformers", "adapters": "peft", "diffusion": "diffusers"}
+OPTIMIZERS = ("torch AdamW", "torch Adafactor", "transformers Adafactor", "timm madgrad", "timm rmsproptf")
+
+
+def cases(title):
+    pytest.importorskip(NEEDS.get(title, "timm"))
+    return lists.cases(title)
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("number", range(SAMPLE))
+@pytest.mark.parametrize("title", lists.TITLES)
+def test_a_seeded_sample(title, number):
+    names = sorted(cases(title).keys() - lists.WITHOUT_CONTROL.keys())
+    random.Random(0).shuffle(names)
+    is_whole = FULL or title in ("optimizers", "architectures")
+    for name in names[number % len(names) :: SAMPLE if is_whole else len(names)]:
+        trial = Trial(cases(title)[name])
+        for method in trial.case.methods:
+            verdict, reason = trial.verdict(method)
+            assert verdict in (WORKS, REFUSED), f"{name} under {method}: {reason}"
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_weights_and_states_equal_those_of_gossip_by_hand(name):
+    assert Trial(cases("optimizers")[name]).verdict("gossip") == (WORKS, "")
+
+
+def test_the_harness_notices_wrong_results(monkeypatch):
+    monkeypatch.setattr(harness, "_mean", lambda tensor: tensor)
+    monkeypatch.setattr(FactoredLinear, "approximate", lambda *_: None)
+    trial = Trial(Case())
+    assert [trial.verdict(method)[0] for method in ("gossip", "LowRank")] == [WRONG, WRONG]
+
+
+def test_a_refusal_needs_advice_that_works():
+    def refuse(trainer, _):
+        if not isinstance(trainer.strategy, harness.ByHand):
+            raise RefusalError("do without it")
+
+    advices = [{}, {"gossip": ("without", {})}, {"gossip": ("without", {"before": lambda *_: None})}]
+    verdicts = [Trial(Case(before=refuse, advice=advice)).verdict("gossip")[0] for advice in advices]
+    assert verdicts == [CRASHES, CRASHES, REFUSED]
