@@ -30,7 +30,7 @@ packages = $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('pl
 DEVICE ?= cuda
 
 .PHONY: install constraints run test test-hosted test-slice test-all pretrained check lint bench gpu docs wheel-env wheel wheel-jobs \
-	oldest oldest-env oldest-slice oldest-qlora newest headline tables projects projects-env peers peers-env chaos windows windows-join clean
+	oldest oldest-env oldest-slice oldest-qlora newest headline tables projects projects-env peers peers-env sweeps chaos windows windows-join clean
 
 # A target that depends on $(NEEDS)NAME gets the packages of needs_NAME. The file says that they are installed.
 NEEDS := $(VENV)/.has-
@@ -91,6 +91,9 @@ JOBS := tests/recipes/test_main_job.py tests/recipes/test_use_job.py
 
 # Keep freed memory, since the kernel would clear the pages of large tensors again in each step.
 wheel wheel-jobs pretrained: export GLIBC_TUNABLES := glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=2000000000
+
+sweeps: $(NEEDS)all  ## whole public lists of layers, models and optimizers beside their controls; SWEEPS=--help shows the options
+	OMP_NUM_THREADS=1 $(BIN)/python -m tests.sweeps $(SWEEPS)
 
 pretrained: $(NEEDS)test  ## the tests with pretrained models, but for those that run from the wheel
 	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras -m pretrained $(addprefix --ignore=,$(TUTORIAL) $(JOBS))
@@ -188,7 +191,7 @@ newest:  ## a slice of the suite on the newest versions that pyproject.toml admi
 	$(NEWEST)/bin/python --version
 	$(NEWEST)/bin/python -m pip list | grep -E '^(torch|lightning|transformers|peft|jsonargparse) '
 	OMP_NUM_THREADS=1 $(NEWEST)/bin/python $(PYTEST) -q $(PARALLEL) $(FRAGILE) $(ON_DEVICES) $(call files,qlora readme) \
-		tests/contracts/test_optimizers.py "tests/docs/test_shell_blocks.py::test_blocks_run_as_typed[README]"
+		tests/sweeps/test_optimizers.py "tests/docs/test_shell_blocks.py::test_blocks_run_as_typed[README]"
 
 PROJECTS := neuralforecast scvi-tools scanpy chemprop anomalib "sentence-transformers[train]"
 # RecTools needs NumPy 1, so these get an environment of their own.

@@ -12,7 +12,7 @@ from torch import nn
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank import ranks, stacks, uses
-from lightning_dopt.lowrank.matrices import Matrix, joined, obstacles
+from lightning_dopt.lowrank.matrices import Matrix, joined, obstacles, with_computed_weight
 from lightning_dopt.lowrank.method import RECORD, Method
 from lightning_dopt.lowrank.ranks import Rank, TargetLayer
 from lightning_dopt.lowrank.registry import as_data
@@ -124,6 +124,8 @@ def _leave_dense(model: nn.Module, found: Sequence[Stack], request: Request) -> 
     """Take the layers out of the stacks that stay as they are."""
     reasons = obstacles(model)
     example = "it has none between its first and its last"
+    if computed := next(with_computed_weight(model), None):
+        example = f"{computed} computes its weight, as with weight_norm or pruning; remove that first"
     for block in (block for stack in found for block in stack.blocks):
         for name, matrix in list(block.items()):
             if not request.names(name):

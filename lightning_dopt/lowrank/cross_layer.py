@@ -80,8 +80,10 @@ def run(frame: Frame, block: Callable[..., Any], *args: Any, **kwargs: Any) -> A
         _thread.frame = before
 
 
-def current(layer: Any) -> Frame:
+def current(layer: Any, is_first: bool = False) -> Frame:
     """Return the frame in which a layer runs.
+
+    A layer of a chain's first block needs no earlier output, so it may also run alone, as in DiT.
 
     Raises:
         RuntimeError: its block is neither running nor in the backward pass.
@@ -91,6 +93,8 @@ def current(layer: Any) -> Frame:
         return frame
     reached: _Reached | None = getattr(_thread, "reached", None)
     if reached is None or not any(each is layer for each in reached.block.modules()):
+        if is_first:
+            return Frame(None)
         raise RuntimeError(
             f"CR-Net: {layer.name} ran outside of its block; remove it from targets, or use method='factored'"
         )
@@ -252,7 +256,7 @@ class FirstLinear(nn.Linear):
     def forward(self, x: Tensor) -> Tensor:
         """Map (..., in) to (..., out)."""
         y = functional.linear(x, self.weight.T if self.transposed else self.weight, self.bias)
-        current(self).record(self.name, y)
+        current(self, is_first=True).record(self.name, y)
         return y
 
 
@@ -266,7 +270,7 @@ class FirstFactors(Factors):
     def forward(self, x: Tensor) -> Tensor:
         """Map (..., in) to (..., out)."""
         y = functional.linear(functional.linear(x, self.a), self.b, self.bias)
-        current(self).record(self.name, y)
+        current(self, is_first=True).record(self.name, y)
         return y
 
 

@@ -100,6 +100,15 @@ def matrices(model: nn.Module) -> Iterator[Matrix]:
                 yield Matrix(path if name == "weight" else joined(path, name), layer, name)
 
 
+def with_computed_weight(model: nn.Module) -> Iterator[str]:
+    """Yield the names of the linear layers and convolutions in which ``weight`` is no parameter."""
+    for path, layer in model.named_modules():
+        if isinstance(layer, (nn.Linear, *CONVOLUTIONS)) and "weight" not in dict(
+            layer.named_parameters(recurse=False)
+        ):
+            yield path
+
+
 def obstacles(model: nn.Module) -> dict[str, str]:
     """Return the reason for each matrix of a model that must stay as it is, by its path."""
     uses = Counter(id(weight) for _, weight in model.named_parameters(remove_duplicate=False))

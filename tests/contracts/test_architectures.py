@@ -58,3 +58,12 @@ def test_a_pipeline_equals_one_process_and_clapping_stays_near_it(name):
         assert distance(change, wanted) < 1e-3
         assert loss == pytest.approx(wanted_loss, rel=1e-5)
         assert distance(compressed, wanted) < 0.05
+
+
+@pytest.mark.pretrained
+def test_a_pretrained_model_in_a_pipeline_equals_one_process():
+    transformers = pytest.importorskip("transformers")
+    model = transformers.AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
+    _, wanted = train("GPT-2", model, "auto", devices=1)
+    losses = on_ranks(lambda _: train("GPT-2", model, "pipeline")[1], timeout=200)
+    assert losses == pytest.approx([wanted] * 2, rel=1e-4)

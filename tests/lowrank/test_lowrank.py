@@ -564,6 +564,12 @@ def test_a_layer_that_runs_twice_continues_each_of_its_calls():
     torch.testing.assert_close(model(TOKENS[:, 1:]), right)
 
 
+def test_a_layer_of_the_first_block_also_runs_alone():
+    layer = layers(crnet(), 0)[3]
+    inputs = torch.randn(2, 80)
+    assert torch.equal(layer(inputs), torch.nn.functional.linear(inputs, layer.weight, layer.bias))
+
+
 def test_a_layer_outside_of_its_block_is_refused():
     with pytest.raises(RuntimeError, match="down ran outside of its block"):
         layers(crnet(), 2)[3](torch.randn(2, 80))

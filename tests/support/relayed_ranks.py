@@ -90,6 +90,7 @@ class Machines:
     def over_plain_gloo(self, count, job):
         """Return the results of the same job without launchers."""
         meeting = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(count)}
+        meeting["LOCAL_RANK"] = "0"  # without it, a plain loop takes all ranks for one machine
         words = [JOB, json.dumps(job | {"nodes": count})]
         nodes = [self.start(f"plain{k}", words, meeting | {"NODE_RANK": str(k), "RANK": str(k)}) for k in range(count)]
         return [node.result() for node in nodes]

@@ -103,6 +103,7 @@ class Module(LightningModule):
         self.batch_size = 2
         self.rates = []
         self.start = {}
+        self.gradients = {}
 
     @property
     def backbone(self):
@@ -128,6 +129,11 @@ class Module(LightningModule):
 
     def backward(self, loss):
         loss.backward(create_graph=getattr(self.trainer.optimizers[0], "is_second_order", False))
+
+    def on_after_backward(self):
+        for name, weight in self.model.named_parameters():
+            if weight.grad is not None and not self.gradients.get(name):
+                self.gradients[name] = bool(weight.grad.to_dense().any())
 
     def validation_step(self, batch):
         self.log("val_loss", self.loss(int(batch[0])), sync_dist=True)
@@ -157,6 +163,8 @@ class Result:
     weights: dict
     buffers: dict
     states: dict
+    gradients: dict
+    """The names of the weights that have had a gradient, and whether any was not zero."""
     rates: list
     loss: float
     resume_error: str | None
@@ -191,7 +199,7 @@ def fit(case, model, optimizer, folder, strategy, callbacks=list, devices=2, res
     buffers = {name: buffer.clone() for name, buffer in model.named_buffers() if name in saved}
     states = {} if case.is_large else _states(made)
     loss = float(made.callback_metrics["val_loss"])
-    return Result(module.start, weights_of(module), buffers, states, module.rates, loss, error)
+    return Result(module.start, weights_of(module), buffers, states, module.gradients, module.rates, loss, error)
 
 
 def _states(made):

@@ -68,8 +68,19 @@ def loss(shape, others, model):
     return (model(torch.randn(shape), **inputs).sample - 1).square().mean()
 
 
+def without_weight_norm(make):
+    model = make()
+    for layer in model.modules():
+        if hasattr(layer, "weight_g"):
+            torch.nn.utils.remove_weight_norm(layer)
+    return model
+
+
 def cases():
-    return {
+    found = {
         name: Case(partial(getattr(diffusers, name), **arguments), partial(loss, shape, others), is_large=True)
         for name, (arguments, shape, others) in MODELS.items()
     }
+    audio = found["AutoencoderOobleck"]
+    audio.advice["LowRank"] = ("remove that first", {"model": partial(without_weight_norm, audio.model)})
+    return found

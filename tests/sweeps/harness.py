@@ -159,11 +159,13 @@ class Trial:
 
     def slow_link(self):
         wanted, _ = self.by_hand
-        found, _ = self.replicas("slow_link", ADAM, wanted, resumes=True)
+        found, other = self.replicas("slow_link", ADAM, wanted, resumes=True)
         changes = found.changes
         for name, change in wanted.changes.items():
-            require(change.any() or not changes[name].any(), f"{name} has moved")
-            require(changes[name].any() or change.abs().max() < max(wanted.rates) / 2, f"{name} has not moved")
+            if not (found.gradients.get(name) or other.gradients.get(name)):
+                require(change.any() or not changes[name].any(), f"{name} has moved")
+            elif change.abs().max() > max(wanted.rates) / 2:
+                require(changes[name].any(), f"{name} has not moved")
         cosine = torch.cosine_similarity(flat(changes), flat(wanted.changes), dim=0)
         require(cosine > 0.3, f"the cosine to the change under gossip is {cosine:.2f}")
 
@@ -174,11 +176,13 @@ class Trial:
         options = {"rank": 0.25} | self.case.low_rank
         (found,) = self.run(ADAM, lambda: "auto", devices=1, callbacks=lambda: [LowRank(**options)], resumes=True)
         self._check_resume(found)
-        moved = {_layer(name) for name, change in found.changes.items() if change.any()}
-        present = {_layer(name) for name in found.changes}
-        for name, change in dense.changes.items():
-            is_idle = _layer(name) in present - moved
-            require(not is_idle or change.abs().max() < max(dense.rates) / 2, f"{name} is no longer trained")
+        layers = {_layer(name) for name, has_values in dense.gradients.items() if has_values}
+        layers &= set(map(_layer, found.weights))
+        lost = layers - set(map(_layer, found.gradients))
+        require(not lost, f"{sorted(lost)} get no gradient")
+        # With other weights, a detector picks other boxes, and a router other experts.
+        idle = layers - {_layer(name) for name, has_values in found.gradients.items() if has_values}
+        require(len(idle) <= len(layers) / 5, f"{sorted(idle)} get gradients of zero")
         ((before, after),) = in_processes(self._losses_around_a_full_svd, 1)
         require_close(after, before, "the loss at full rank", rtol=1e-3, atol=1e-5)
 

@@ -44,7 +44,8 @@ def on_grid(shape, layer, hidden):
 
 
 def looked_up(layer, hidden):
-    return hidden + layer(torch.randint(20, (32, 1))).view_as(hidden)
+    # DDP divides a sparse gradient in place. Without the factor, that would share its memory with the gradient of `hidden`.
+    return hidden + 0.5 * layer(torch.randint(20, (32, 1))).view_as(hidden)
 
 
 def as_loss(layer, hidden):

@@ -14,7 +14,6 @@ from tests.sweeps.harness import CRASHES, REFUSED, WORKS, WRONG, Trial
 pytestmark = pytest.mark.slow
 SAMPLE = 10
 NEEDS = {"optimizers": "transformers", "architectures": "transformers", "adapters": "peft", "diffusion": "diffusers"}
-OPTIMIZERS = ("torch AdamW", "torch Adafactor", "transformers Adafactor", "timm madgrad", "timm rmsproptf")
 
 
 def cases(title):
@@ -28,18 +27,12 @@ def cases(title):
 def test_a_seeded_sample(title, number):
     names = sorted(cases(title).keys() - lists.WITHOUT_CONTROL.keys())
     random.Random(0).shuffle(names)
-    is_whole = FULL or title in ("optimizers", "architectures")
+    is_whole = FULL or title == "architectures"
     for name in names[number % len(names) :: SAMPLE if is_whole else len(names)]:
         trial = Trial(cases(title)[name])
         for method in trial.case.methods:
             verdict, reason = trial.verdict(method)
             assert verdict in (WORKS, REFUSED), f"{name} under {method}: {reason}"
-
-
-@pytest.mark.smoke
-@pytest.mark.parametrize("name", OPTIMIZERS)
-def test_weights_and_states_equal_those_of_gossip_by_hand(name):
-    assert Trial(cases("optimizers")[name]).verdict("gossip") == (WORKS, "")
 
 
 def test_the_harness_notices_wrong_results(monkeypatch):

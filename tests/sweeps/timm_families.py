@@ -16,7 +16,6 @@ SMALL = """test_ xx_small xxs xxtiny atto pico nano 050 035 slim_dw 46x_c w18_sm
 VIT = {"embed_dim": 64, "depth": 2, "num_heads": 2}
 NARROWER = {
     "beit": VIT,
-    "convmixer": {"dim": 64},
     "davit": {"embed_dims": (24, 48, 96, 192)},
     "deepseek_vit": VIT,
     "focalnet": {"embed_dim": 24},
