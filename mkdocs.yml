@@ -228,6 +228,8 @@ nav:
           - Memory and checkpoints: measurements/memory.md
           - Gossip: measurements/gossip.md
           - Low-rank models: measurements/lowrank.md
+          - Public layers, models and optimizers: measurements/sweeps.md
+          - Standard benchmarks: measurements/comparisons.md
           - Slow and failing ranks: measurements/failures.md
           - Sharding and pipelines: measurements/model_parallel.md
           - Experts and degrees of sharding: measurements/experts.md
@@ -281,6 +283,7 @@ nav:
       - Ranks and CR-Net: reference/lowrank.md
       - Engines without Lightning: reference/engines.md
       - Refused combinations: reference/refusals.md
+      - What the package guesses: reference/guesses.md
       - Compatibility with DDP: reference/works_as_with_ddp.md
       - Upgrading: guides/upgrading.md
       - Earlier names: reference/earlier_names.md

@@ -354,6 +354,9 @@ class FlatGradients:
 
 STATISTICS = ("running_mean", "running_var")
 """The ends of the names of buffers that are running statistics, even if only a hook moves them."""
+_FIRST_BATCH = (
+    "if it gets its shape once, as in fake quantization, call the model on one batch before the fit; otherwise "
+)
 
 
 def has_mean(buffer: Tensor) -> bool:
@@ -412,7 +415,8 @@ class FlatBuffers:
                 raise _changed_buffer(field.name, "was removed")
             buffer = distinct(real(now[field.name]))
             if buffer.shape != field.shape:
-                raise _changed_buffer(field.name, f"has shape {tuple(buffer.shape)} instead of {tuple(field.shape)}")
+                change = f"has shape {tuple(buffer.shape)} instead of {tuple(field.shape)}"
+                raise _changed_buffer(field.name, change, _FIRST_BATCH)
             found[field.name] = buffer
         return found
 
@@ -435,9 +439,9 @@ class FlatBuffers:
         return [(views[v], views[m]) for v, m in self._variances]
 
 
-def _changed_buffer(name: str, change: str) -> RefusalError:
+def _changed_buffer(name: str, change: str, advice: str = "") -> RefusalError:
     return RefusalError(
-        f"buffer {name!r} {change}: it cannot be averaged; register it with persistent=False, or use buffers='local'"
+        f"buffer {name!r} {change}: it cannot be averaged; {advice}register it with persistent=False, or use buffers='local'"
     )
 
 

@@ -62,7 +62,8 @@ REFUSED = {
 
 _DOUBLE = {"does not support": "double"}
 REFUSED_BY_LIGHTNING = {
-    **dict.fromkeys(("sharded", "tensor", "flexdemo"), _DOUBLE),
+    **dict.fromkeys(("sharded", "flexdemo"), _DOUBLE | {"to a 1D tensor": "uneven_weights"}),
+    "tensor": _DOUBLE,
     "bilevel": {
         "manual optimization": "accumulation_scheduler accumulated clipping clipping_by_value",
         "works with 1": "stochastic_weight_averaging",

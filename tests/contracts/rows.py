@@ -824,3 +824,30 @@ def unequal_facts(run: Run) -> LightningModule:
         ):
             run.fit(other)
     return module
+
+
+class Temperature(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.scale = nn.Parameter(torch.tensor(1.0))
+
+    def forward(self, x: Tensor) -> Tensor:
+        return x * self.scale
+
+
+def uneven() -> nn.Module:
+    """Has a scalar, a tied weight, an unused one, and a matrix that dwarfs the vectors."""
+    first, second = nn.Linear(96, 96), nn.Linear(96, 96)
+    second.weight = first.weight
+    first.unused = nn.Parameter(torch.ones(4, 4))
+    return nn.Sequential(
+        nn.Linear(4, 96), nn.Tanh(), first, nn.Tanh(), second, nn.Tanh(), nn.Linear(96, 1), Temperature()
+    )
+
+
+@row("Modules", "a scalar parameter beside large, tied and unused ones")
+def uneven_weights(run: Run) -> LightningModule:
+    module = Regressor(uneven)
+    run.fit(module)
+    assert whole(module.net[-1].scale) != 1
+    return module

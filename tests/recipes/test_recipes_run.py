@@ -14,7 +14,7 @@ from lightning.pytorch import LightningDataModule, LightningModule, Trainer
 from lightning_dopt import cli
 
 ROOT = Path(__file__).resolve().parents[2]
-APART = ("finetune", "finetune_split", "private", "pretrain", "classify")  # they have tests of their own
+APART = ("finetune", "finetune_split", "private", "pretrain", "classify", "resnet20")  # they have tests of their own
 RECIPES = sorted(p for p in (ROOT / "recipes").rglob("*.yaml") if p.stem not in APART)
 PUBLISHED = ("60m", "130m", "350m", "1b", "7b")  # too large for this; test_recipes_lowrank.py parses them
 TRAINED = [p for p in RECIPES if p.stem.rpartition("_")[2] not in PUBLISHED]

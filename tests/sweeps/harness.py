@@ -26,6 +26,13 @@ ADAM = partial(torch.optim.AdamW, weight_decay=0.0)
 SGD = partial(torch.optim.SGD, momentum=0.9)
 
 
+def sgd_from_the_second_step(weights, lr):
+    """Take two gradients at the same weights. In an untrained deep network, the smallest difference grows within one step."""
+    optimizer = SGD(weights, lr)
+    scheduler = torch.optim.lr_scheduler.ConstantLR(optimizer, 1e-12, total_iters=1)
+    return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
 class ByHand(DDPStrategy):
     """Gossip of two ranks: a step, then the mean of the weights and buffers. Copies of the weights get the same change."""
 
@@ -151,8 +158,9 @@ class Trial:
             require_close(found.loss, wanted.loss, "the validation", rtol=1e-3, atol=1e-5)
 
     def compressed_ddp(self):
-        wanted, _ = self.run(SGD, lambda: "ddp_find_unused_parameters_true", is_control=True)
-        found, _ = self.replicas("compressed_ddp", SGD, wanted)
+        optimizer = sgd_from_the_second_step if self.case.is_large else SGD
+        wanted, _ = self.run(optimizer, lambda: "ddp_find_unused_parameters_true", is_control=True)
+        found, _ = self.replicas("compressed_ddp", optimizer, wanted)
         distance = (flat(found.weights) - flat(wanted.weights)).norm()
         change = flat(wanted.changes).norm()
         require(distance <= 0.05 * change, f"the distance from DDP is {distance / change:.2f} of its change")

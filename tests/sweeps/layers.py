@@ -123,10 +123,10 @@ CHANGES = {
 }
 
 
-def model_with(name, make, call):
+def model_with(make, call, is_called):
     model = NextToken(partial(Called, make, call))
-    if name.startswith("Lazy"):
-        next_token(model)  # as DDP demands
+    if is_called:
+        next_token(model)
     return model
 
 
@@ -139,5 +139,9 @@ def cases():
     found = {}
     for name, layer in layers.items():
         fields = {"optimizer": plain_sgd} if name.startswith("sparse") else {}
-        found[name] = Case(partial(model_with, name, *layer), **fields)
+        if "quantization" in name:
+            advice = ("on one batch before the fit", {"model": partial(model_with, *layer, is_called=True)})
+            fields["advice"] = dict.fromkeys(("gossip", "compressed_ddp", "slow_link"), advice)
+        # DDP also needs lazy layers to have run.
+        found[name] = Case(partial(model_with, *layer, is_called=name.startswith("Lazy")), **fields)
     return found
