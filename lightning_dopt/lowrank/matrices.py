@@ -112,6 +112,7 @@ def with_computed_weight(model: nn.Module) -> Iterator[str]:
 def obstacles(model: nn.Module) -> dict[str, str]:
     """Return the reason for each matrix of a model that must stay as it is, by its path."""
     uses = Counter(id(weight) for _, weight in model.named_parameters(remove_duplicate=False))
+    adapted = tuple(f"{path}." for path, layer in model.named_modules() if hasattr(layer, "adapter_layer_names"))
     found = {}
     for matrix in matrices(model):
         weight = matrix.weight
@@ -119,6 +120,8 @@ def obstacles(model: nn.Module) -> dict[str, str]:
             found[matrix.path] = (
                 "is frozen; do without adapters that freeze it, or call lowrank.convert before you freeze it"
             )
+        elif matrix.path.startswith(adapted):
+            found[matrix.path] = "belongs to peft; use either adapters or a low-rank conversion"
         elif uses[id(weight)] > 1:
             found[matrix.path] = "shares its weight"
         elif type(weight) is not nn.Parameter or not weight.is_floating_point():

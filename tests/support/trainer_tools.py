@@ -6,6 +6,7 @@ import gc
 import logging
 import multiprocessing
 import os
+import shutil
 import tempfile
 import time
 import traceback
@@ -171,7 +172,9 @@ def on_ranks(job: Callable[[int], T], n: int = 2, timeout: float = 60.0) -> list
     if not all(done):
         texts = [f"rank {p.stem}:\n{p.read_text()}" for p in failures]
         raise AssertionError("\n".join(texts) or f"no answer within {timeout} s from ranks with False: {done}")
-    return [torch.load(folder / f"{r}.pt", weights_only=False) for r in range(n)]
+    results = [torch.load(folder / f"{r}.pt", weights_only=False) for r in range(n)]
+    shutil.rmtree(folder, ignore_errors=True)
+    return results
 
 
 def _serve(job: Callable[[int], Any], rank: int, n: int, folder: Path) -> None:

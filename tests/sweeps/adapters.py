@@ -14,6 +14,7 @@ ARGUMENTS = {
     "ADALORA": {"total_step": 20},
     "ADAPTION_PROMPT": {"target_modules": None, "adapter_len": 4, "adapter_layers": 2},
     "C3A": {"block_size": 8},
+    "CPT": {"cpt_token_ids": [1, 2, 3, 4], "cpt_mask": [1] * 4, "cpt_tokens_type_mask": [1, 2, 3, 4]},
     "FOURIERFT": {"n_frequency": 100},
     "IA3": {"feedforward_modules": []},
     "LN_TUNING": {"target_modules": None},

@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from functools import partial
+from itertools import product
 
 import timm
 import torch
@@ -18,7 +19,6 @@ NARROWER = {
     "beit": VIT,
     "davit": {"embed_dims": (24, 48, 96, 192)},
     "deepseek_vit": VIT,
-    "focalnet": {"embed_dim": 24},
     "gemma4_vit": VIT,
     "hiera": {"embed_dim": 24},
     "hieradet_sam2": {"embed_dim": 24},
@@ -57,18 +57,23 @@ def shorten(model):
 
 def create(family):
     """Return the first of ever larger variants that runs."""
-    make = partial(timm.create_model, smallest(family), num_classes=10, **NARROWER.get(family, {}))
-    for change in (shorten, lambda model: model):
-        for options in ({"img_size": 64}, {}):
-            with suppress(TypeError, AssertionError):
-                model = change(make(**options))
-                for side in (64, 96, model.default_cfg["input_size"][-1]):
-                    model.side = side
-                    with suppress(Exception), torch.no_grad():
-                        loss(model)
-                        return model
-    model = make()
-    raise RuntimeError(f"{type(model).__name__} takes none of the images")
+    make = partial(timm.create_model, smallest(family), num_classes=10)
+    variants = product((NARROWER.get(family, {}), {}), (shorten, lambda model: model), ({"img_size": 64}, {}))
+    for widths, change, size in variants:
+        with suppress(TypeError, AssertionError):
+            model = change(make(**widths, **size))
+            if find_side(model):
+                return model
+    raise RuntimeError(f"{smallest(family)} takes none of the images")
+
+
+def find_side(model):
+    for side in (64, 96, model.default_cfg["input_size"][-1]):
+        model.side = side
+        with suppress(Exception), torch.no_grad():
+            loss(model)
+            return True
+    return False
 
 
 def loss(model):
