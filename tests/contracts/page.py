@@ -118,7 +118,7 @@ These are single short runs, with one learning rate for all strategies, so they 
 | project | steps | `ddp` | `gossip` | `compressed_ddp` | `slow_link` |
 |---|---|---|---|---|---|
 | DeepForest: RetinaNet finds trees, loss | 10 | 2.63 | 2.63 | 2.63 | 2.67 |
-| PINA: a network solves Poisson's equation, loss | 320 | 8.23 | 8.59 | 8.18 | @PINA |
+| PINA: a network solves Poisson's equation, loss | 320 | 8.23 | 8.59 | 8.18 | 1.04 |
 | mlcolvar: an autoencoder, loss | 250 | 0.042 | 0.043 | 0.043 | 0.035 |
 | RecTools: SASRec, hit rate (more is better) | 80 | 0.73 | 0.50 | 0.74 | 0.88 |
 | TorchUncertainty: a packed ensemble, accuracy (more is better) | 110 | 0.88 | 0.88 | 0.88 | 0.89 |

@@ -19,6 +19,7 @@ ARGUMENTS = {
     "IA3": {"feedforward_modules": []},
     "LN_TUNING": {"target_modules": None},
     "P_TUNING": {"encoder_hidden_size": 32},
+    "SHADOW": {"target_modules": None},
     "TRAINABLE_TOKENS": {"target_modules": None, "token_indices": [1, 2, 3]},
     "VBLORA": {"vector_length": 16},
     "WAVEFT": {"n_frequency": 100},

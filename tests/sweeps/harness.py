@@ -47,15 +47,20 @@ class ByHand(DDPStrategy):
             for key, value in getattr(optimizer, "_base_optimizer", optimizer).state.get(weight, {}).items():
                 if key in COPIES:
                     value.add_(weight.data - before)
+        for layer in self.lightning_module.modules():
+            if getattr(layer, "running_mean", None) is not None and getattr(layer, "running_var", None) is not None:
+                # The variance of all samples includes that between the ranks' means.
+                mean = layer.running_mean.double()
+                layer.running_var.copy_(_mean(layer.running_var + mean.square()) - _mean(mean).square())
         for buffer in self.lightning_module.buffers():
             if buffer.is_floating_point() and not buffer.is_sparse and not torch.equal(mean := _mean(buffer), buffer):
                 buffer.data.copy_(mean)
 
 
 def _mean(tensor):
-    half = tensor.contiguous() / 2
+    half = tensor.contiguous().to(torch.promote_types(tensor.dtype, torch.float32)) / 2
     dist.all_reduce(half)
-    return half
+    return half.to(tensor.dtype)
 
 
 class VerdictError(Exception):

@@ -17,6 +17,7 @@ TITLES = {
 WITHOUT_CONTROL = {
     **dict.fromkeys(("BatchSizeFinder", "scale_batch_size"), "Lightning refuses it on several ranks"),
     **dict.fromkeys(("transformer-engine", "transformer-engine-float16", "SyncBatchNorm"), "it needs a GPU"),
+    "XLORA": "it mixes adapters from files, which the sweep does not create",
 }
 """The entries that also fail without this package."""
 
