@@ -130,7 +130,7 @@ def _leave_dense(model: nn.Module, found: Sequence[Stack], request: Request) -> 
         for name, matrix in list(block.items()):
             if not request.names(name):
                 del block[name]
-            elif reason := reasons.get(matrix.path) or _objection(model, name, matrix, request):
+            elif reason := reasons.get(id(matrix.weight)) or _objection(model, name, matrix, request):
                 example = f"{matrix.path} {reason}"
                 del block[name]
     if not any(stack.weights for stack in found):

@@ -109,23 +109,26 @@ def with_computed_weight(model: nn.Module) -> Iterator[str]:
             yield path
 
 
-def obstacles(model: nn.Module) -> dict[str, str]:
-    """Return the reason for each matrix of a model that must stay as it is, by its path."""
+def obstacles(model: nn.Module) -> dict[int, str]:
+    """Return the reason for each matrix of a model that must stay as it is, by the identity of its weight.
+
+    A path would not do, since a layer that blocks share has several.
+    """
     uses = Counter(id(weight) for _, weight in model.named_parameters(remove_duplicate=False))
     adapted = tuple(f"{path}." for path, layer in model.named_modules() if hasattr(layer, "adapter_layer_names"))
     found = {}
     for matrix in matrices(model):
         weight = matrix.weight
         if not weight.requires_grad:
-            found[matrix.path] = (
+            found[id(weight)] = (
                 "is frozen; do without adapters that freeze it, or call lowrank.convert before you freeze it"
             )
         elif matrix.path.startswith(adapted):
-            found[matrix.path] = "belongs to peft; use either adapters or a low-rank conversion"
+            found[id(weight)] = "belongs to peft; use either adapters or a low-rank conversion"
         elif uses[id(weight)] > 1:
-            found[matrix.path] = "shares its weight"
+            found[id(weight)] = "shares its weight"
         elif type(weight) is not nn.Parameter or not weight.is_floating_point():
-            found[matrix.path] = "has no ordinary weight"
+            found[id(weight)] = "has no ordinary weight"
         elif parametrize.is_parametrized(matrix.layer) or (matrix.is_linear and _private.has_hooks(matrix.layer)):
-            found[matrix.path] = "has hooks or parametrizations, which would be lost"
+            found[id(weight)] = "has hooks or parametrizations, which would be lost"
     return found

@@ -355,3 +355,10 @@ def test_a_block_that_is_tried_first_gets_the_same_outputs_again():
     for block in model.blocks:
         block.register_forward_pre_hook(try_first)
     assert torch.equal(model(X), right)
+
+
+def test_a_layer_that_blocks_share_stays_one_layer():
+    shared = nn.Linear(8, 8)
+    blocks = nn.ModuleList(nn.Sequential(nn.Linear(8, 8), shared) for _ in range(3))
+    lowrank.convert(nn.ModuleDict({"blocks": blocks}), "factored", rank=2)
+    assert all(block[1] is shared and type(block[0]) is not nn.Linear for block in blocks)

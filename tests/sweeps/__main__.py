@@ -66,7 +66,9 @@ def main():
                 run.result()
         counts = Counter(verdict for name in cases for verdict in stored(options.folder, title, name).values())
         print(f"{lists.TITLES[title]}:", ", ".join(f"{counts[each]} {each}" for each in VERDICTS), flush=True)
-        rows.append([lists.TITLES[title], str(len(cases)), *(str(counts[each]) for each in VERDICTS)])
+        reached = sum(bool(stored(options.folder, title, name)) for name in cases)
+        entries = str(reached) if reached == len(cases) else f"{reached} of {len(cases)}"
+        rows.append([lists.TITLES[title], entries, *(str(counts[each]) for each in VERDICTS)])
         faults += counts[CRASHES] + counts[WRONG]
     if options.table:
         table = tables.Table(["list", "entries", *VERDICTS], rows, "make sweeps", "CPU", "one run of each")
