@@ -17,7 +17,7 @@ HEAD = """# Compatibility with DDP
 
 A strategy does what DDP does, refuses in one line, or warns when the difference arises. It takes the same steps, calls the same hooks
 and logs the same names, and all ranks end with one model. An exact mean of gradients, `"pipeline"`, `"sharded"` and `"tensor_parallel"`
-end with DDP's model.
+end with DDP's model. Names that only give `ReplicaStrategy` a plan, such as `"powersgd"`, are not listed one by one.
 
 `tests/contracts` checks this for {count} uses of hooks, callbacks, optimizers, modules, loaders and checkpoints. The tables below list all
 exceptions among them. Most have one of three causes:

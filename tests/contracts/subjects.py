@@ -18,6 +18,13 @@ from tests.support.versions import SHARDS
 EXACT = "exact mean"
 
 
+def registered_names():
+    """Return our names, without those that only give ``ReplicaStrategy`` a plan. Plans have tables of their own."""
+    classes = {name.removesuffix("_notebook"): entry["strategy"] for name, entry in StrategyRegistry.items()}
+    ours = {name for name, kind in classes.items() if kind.__module__.startswith(dopt.__name__)}
+    return {name for name in ours if classes[name] is not dopt.ReplicaStrategy}
+
+
 def unchanged(module):
     pass
 

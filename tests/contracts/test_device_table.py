@@ -8,10 +8,10 @@ from importlib.util import find_spec
 
 import pytest
 import torch
-from lightning.pytorch.strategies import StrategyRegistry
 
 from benchmarks.gpu import life, table
 from lightning_dopt import callbacks
+from tests.contracts.subjects import registered_names
 from tests.support.device_tools import DEVICE, MARKS, device_ranks
 
 
@@ -29,10 +29,7 @@ def test_row(device, name):
 
 
 def test_every_strategy_has_a_row():
-    ours = {
-        name for name, entry in StrategyRegistry.items() if entry["strategy"].__module__.startswith("lightning_dopt")
-    }
-    names = {name.removesuffix("_notebook") for name in ours}
+    names = registered_names()
     assert len(names) >= 25
     assert names == {row.strategy for row in table.STRATEGIES.values()} == set(table.STRATEGIES)
 

@@ -11,13 +11,12 @@ from unittest import mock
 
 import pytest
 import torch
-from lightning.pytorch.strategies import StrategyRegistry
 
 import lightning_dopt as dopt
 from tests.contracts import promises
 from tests.contracts.exceptions import is_refused_by_lightning, refusal, warning
 from tests.contracts.page import PAGE, ROWS, page
-from tests.contracts.subjects import EXACT, ON_TWO_NODES, SUBJECTS
+from tests.contracts.subjects import EXACT, ON_TWO_NODES, SUBJECTS, registered_names
 from tests.contracts.table import Run, flat
 from tests.support.full import FULL, TURN
 from tests.support.trainer_tools import quiet
@@ -118,8 +117,7 @@ def test_it_works_as_with_ddp_or_is_refused(row, name, tmp_path, ranks):
 
 
 def test_every_registered_strategy_is_under_the_contract():
-    ours = {name for name, entry in StrategyRegistry.items() if entry["strategy"].__module__.startswith(dopt.__name__)}
-    assert {name.removesuffix("_notebook") for name in ours} <= {subject.name for subject in SUBJECTS.values()}
+    assert registered_names() <= {subject.name for subject in SUBJECTS.values()}
 
 
 @pytest.mark.slow
