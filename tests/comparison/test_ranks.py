@@ -20,7 +20,7 @@ from tests.support.compared import Data, Net, compared, curve
 
 class InEpochs(Net):
     def configure_optimizers(self) -> Any:
-        assert self.trainer.max_epochs == 5
+        assert self.trainer.max_epochs == 7  # 13 steps, with two batches on each of four ranks
         optimizer = torch.optim.SGD(self.parameters(), self.lr)
         return [optimizer], [torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, self.trainer.max_epochs)]
 

@@ -24,6 +24,7 @@ ARGUMENTS = {
     "PlateauLRScheduler": {"patience_t": 2, **WARMUP},
     "PolyLRScheduler": {"t_initial": 10, **WARMUP},
     "StepLRScheduler": {"decay_t": 5, "decay_rate": 0.5, **WARMUP},
+    "WSDLRScheduler": {"t_initial": 12, "decay_t": 4, **WARMUP},
     "TanhLRScheduler": {"t_initial": 10, **WARMUP},
 }
 
