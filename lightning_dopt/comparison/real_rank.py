@@ -174,6 +174,9 @@ class Recorder(Callback):
     @override
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         seed_all(self.job.seed, VALIDATION)
+        if self._weights and trainer.state.fn != "fit":
+            # Any earlier, the strategy's setup would replace them by those of rank 0.
+            pl_module.load_state_dict(self._weights)
 
     @override
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
@@ -189,8 +192,6 @@ class Recorder(Callback):
     def test(self, trainer: Any) -> None:
         """Measure the model of the last validation on the test data."""
         module = trainer.lightning_module
-        if self._weights:
-            module.load_state_dict(self._weights)
         loader = test_loader(trainer, self.job.seed)
         with patched(module, setup=ignore):  # it could create the layers again
             trainer.validate(module, loader, verbose=False)
