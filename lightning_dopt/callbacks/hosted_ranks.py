@@ -7,6 +7,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from lightning_dopt.callbacks.hosted_lockstep import LockstepCheck
 from lightning_dopt.callbacks.run_status import RunStatus
 from lightning_dopt.comm import relayed
 from lightning_dopt.lightning import Callback, LightningModule
@@ -14,6 +15,7 @@ from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.machine import comparison
 from lightning_dopt.strategies.restarts.best import BestScores
 from lightning_dopt.strategies.restarts.fixed_ranks import RanksRestart
+from lightning_dopt.strategies.slow_link import SlowLinkStrategy
 from lightning_dopt_command import readings
 
 
@@ -22,6 +24,8 @@ def add_callbacks(trainer: Any) -> None:
     ours = _SameScript | _LauncherStatus | RanksRestart | BestScores
     trainer.callbacks = [each for each in trainer.callbacks if not isinstance(each, ours)]
     trainer.callbacks += [_SameScript(), _LauncherStatus()]
+    if launcher.is_lockstep() and isinstance(trainer.strategy, SlowLinkStrategy):
+        trainer.callbacks.append(LockstepCheck(trainer))
     RanksRestart(trainer, launcher.begin_fit()).attach()
 
 

@@ -10,7 +10,7 @@ from lightning_dopt import plans
 from lightning_dopt.cli.hosted_forecast import HostedForecast
 from lightning_dopt.engine.forecast import Shapes
 from lightning_dopt.plan import Plan
-from lightning_dopt.sites.forecast import PRICES, Prices, StoreForecast, StoreLink, forecast_sites
+from lightning_dopt.sites.forecast import PRICES, Prices, StoreForecast, bucket_lines, forecast_sites
 from lightning_dopt_command.errors import BadInputError
 from lightning_dopt_command.units import as_bytes, as_seconds, model_size
 
@@ -51,6 +51,8 @@ def simulate_store(plan: Plan, shapes: Shapes, given: Any) -> str:
         "upload per machine": as_bytes(cost.uploaded / given.n),
         "download per machine": as_bytes(cost.downloaded / given.n),
         "requests": f"{cost.writes + cost.reads:,.0f}",
+        "requests per day": f"{(cost.writes + cost.reads) * day:,.0f}",
+        "downloads per day": as_bytes(cost.downloaded * day),
         "bill": f"${cost.bill(prices):,.2f}",
         "  per day": f"${cost.bill(prices) * day:,.2f}",
     }
@@ -87,8 +89,8 @@ def _check(given: Any) -> None:
 
 def _forecast(plan: Plan, shapes: Shapes, given: Any) -> StoreForecast:
     up, down = (mbit * 125_000 if mbit else math.inf for mbit in (given.mbit, given.down_mbit or given.mbit))
-    link = StoreLink(up, down, 2e-3 * (given.ms or 0.0) + SERVICE_SECONDS)
-    return forecast_sites(plan, given.n, shapes, given.steps, link, _step_seconds(given))
+    link = bucket_lines(up, down, 2e-3 * (given.ms or 0.0) + SERVICE_SECONDS)
+    return forecast_sites(plan, given.n, shapes, given.steps, link, _step_seconds(given), bills=given.store != "folder")
 
 
 def _step_seconds(given: Any) -> float:

@@ -15,6 +15,8 @@ from lightning_dopt.plan import Plan
 
 _ROUNDS = 32
 """Rounds of a changing graph over which its messages are averaged, at most."""
+_HEADER = 16
+"""Bytes by which the scale of a few values may exceed what their packing saves."""
 _MARGIN = 1.02
 """Buckets round their bytes up, so a plain all-reduce may count a few more than DDP's."""
 
@@ -25,7 +27,7 @@ def warn_of_excess(runners: Iterable[SyncRunner], size: int) -> None:
         costs = [lane.channel.at(0).costs() for lane in runner.lanes]
         sent = sum(compressed for compressed, _ in costs)
         plain = sum(uncompressed for _, uncompressed in costs)
-        if sent > plain:
+        if sent > plain + _HEADER:
             warnings.warn(
                 f"Sync(codec={runner.sync.codec!r}): with {size} ranks each sends {sent:,} B per round, more than {plain:,} B "
                 "without a codec; use codec=ErrorFeedback(...) with transport='auto', or no codec",

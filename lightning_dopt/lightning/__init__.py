@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import TYPE_CHECKING
+import warnings
+from typing import TYPE_CHECKING, Any
 
 
 def _chosen() -> str:
@@ -74,7 +75,7 @@ if TYPE_CHECKING:
         StrategyRegistry,
     )
     from lightning.pytorch.trainer.states import TrainerFn, TrainerStatus
-    from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
+    from lightning.pytorch.utilities import rank_zero_info, rank_zero_only
     from lightning.pytorch.utilities.exceptions import MisconfigurationException
 else:
     Callback = pytorch.Callback
@@ -103,8 +104,17 @@ else:
     TrainerStatus = pytorch.trainer.states.TrainerStatus
     move_data_to_device = fabric.utilities.move_data_to_device
     rank_zero_info = pytorch.utilities.rank_zero_info
-    rank_zero_warn = pytorch.utilities.rank_zero_warn
+    rank_zero_only = pytorch.utilities.rank_zero_only
     sized_len = fabric.utilities.data.sized_len
+
+_WARNED: dict[Any, Any] = {}
+
+
+@rank_zero_only
+def rank_zero_warn(message: str) -> None:
+    """Warn under the name of the package, since a path and a line of its source would tell users nothing."""
+    warnings.warn_explicit(message, UserWarning, "lightning_dopt", 0, "lightning_dopt", _WARNED)
+
 
 __all__ = [
     "PACKAGE",

@@ -78,9 +78,10 @@ class SiteRun(Run):
             raise RefusalError(
                 f"attach(site_options=...): no option {min(unknown)!r}; choose from {', '.join(_OPTIONS)}"
             )
+        site_options.pop("stay", None)  # it has no effect
         self._store_options = dict(site_options.pop("store_options", None) or {})
         self._options = SiteOptions(
-            **{"name": launcher.site_name(), "weight": launcher.weight(), "stay": launcher.stays(), **site_options},
+            **{"name": launcher.site_name(), "weight": launcher.weight(), **site_options},
             timeout=self.timeout.total_seconds(),
             secret=os.environ.get(SECRET),
             folder=launcher.folder(),

@@ -34,8 +34,8 @@ STORE, SITE, FOLDER = "DOPT_STORE", "DOPT_SITE", LAUNCHER_FOLDER
 """The variables with the address of the run, the name of this machine, and the folder of its launcher."""
 STARTED = "DOPT_STARTED"
 """The variable with the time at which the launcher has started, in seconds since the epoch."""
-ALLOW_CHANGES, LOCAL_FITS, STAY = "DOPT_ALLOW_CHANGES", "DOPT_LOCAL_FITS", "DOPT_STAY"
-"""The variables for the launcher's options ``--allow_changes``, ``--local_fits`` and ``--stay``."""
+ALLOW_CHANGES, LOCAL_FITS, SAME_DATA = "DOPT_ALLOW_CHANGES", "DOPT_LOCAL_FITS", "DOPT_SAME_DATA"
+"""The variables for the launcher's options ``--allow_changes``, ``--local_fits`` and ``--same_data``."""
 WEIGHT, LOCKSTEP = "DOPT_WEIGHT", "DOPT_LOCKSTEP"
 """The variables for the launcher's ``--weight``, and for the host's ``--lockstep``."""
 
@@ -56,11 +56,6 @@ def is_launched() -> bool:
 def is_lockstep() -> bool:
     """Return whether the host has asked for fixed ranks, also with ``slow_link``."""
     return is_launched() and bool(os.environ.get(LOCKSTEP))
-
-
-def stays() -> bool:
-    """Return whether the launcher has ``--stay``."""
-    return bool(os.environ.get(STAY))
 
 
 def weight() -> Weight:

@@ -59,7 +59,7 @@ speed               ``pace``, ``heartbeats``, ``placement`` (of the state), ``fo
 many sites          ``averaging``, ``remainders``, ``traffic`` (in closed form), ``capacity``
 snapshots           ``snapshots``, ``snapshot_writer``, ``first_snapshot``, ``compact``, ``progress``
 a machine's copy    ``own_copy``, ``keeping``
-a silent store      ``patience``, ``alone`` (its own model), ``reunion`` (rejoining), ``differences``
+a silent store      ``patience``, ``alone`` (its own model), ``reunion`` (rejoining), ``returns``, ``differences``
 ``dopt export``     ``model``, ``stored_plan``
 event loop          ``background``, ``tasks``
 ==================  ===========================================================================================

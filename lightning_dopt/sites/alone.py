@@ -142,7 +142,7 @@ class Alone:
                 self.delivered.update(fragments)
             else:
                 self.apart.samples -= samples
-        if record.returned == site:
+        if site in record.returns:
             brought = record.on_time[site].samples_alone
             self.apart.samples -= brought
             self.apart.shared += brought

@@ -1,4 +1,4 @@
-"""Whether further machines pay off: a site judges itself by the lines that the run has measured.
+"""Whether further machines pay off: a site judges them by the lines that the run has measured.
 
 A host's line shows only when it is full. A machine that receives more slowly than it sends shares that line with the others,
 since no common line is slower down than up. Until then the host is taken to be fast enough.
@@ -6,12 +6,10 @@ since no common line is slower down than up. Until then the host is taken to be 
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from lightning_dopt.errors import RefusalError
 from lightning_dopt.sync import payoff
 from lightning_dopt.sync.ladder import FRAGMENTS
 from lightning_dopt_command.store import verdicts
@@ -32,10 +30,6 @@ MARGIN = 0.85
 """A machine is surplus if the run has less than this share of the speed that it would have without it."""
 MEASURABLE = 5.0
 """Seconds for a quarter of the model from which the lines decide its time, rather than the load of the machines."""
-OBVIOUS = 20.0
-"""Such seconds from which one record is evidence enough."""
-FIRST_SECONDS = 600.0
-"""The time after its first round in which a machine may be turned away. A line that is slow later may recover."""
 
 
 class PayoffNotice:
@@ -61,8 +55,8 @@ class PayoffNotice:
             self._warn(f"step {record.reached}: {line}")
 
 
-class Admission:
-    """Ends a site that has just joined, if it makes the run slower. Machines are admitted in the order of their numbers.
+class LineNotice:
+    """Names the machines that make the run slower, here and at the host.
 
     Args:
         pace: Pace of this site, with the rates of its last round.
@@ -71,51 +65,35 @@ class Admission:
     def __init__(self, pace: Pace) -> None:
         self._pace = pace
         self._member = pace.member
-        self._began: float | None = None
         self._judged = -math.inf
-        self._in_a_row = 0
-        self._has_warned = False
+        self._in_a_row: dict[str, int] = {}
+        self._named: set[str] = set()
         self._told: Verdict | None = None
 
-    async def on_applied(self, record: Record) -> None:
-        """Judge this site after a round in which it has sent a change.
-
-        Raises:
-            ValueError: it is turned away.
-        """
+    def on_applied(self, record: Record) -> None:
+        """Judge the lines after a round in which this site has sent a change."""
         member = self._member
-        if self._began is None:
-            self._began = now()
         machines = self._machines(record)
         # Rounds that follow each other so quickly do no harm, and judging each would cost more than they do.
         if len(machines) < 2 or now() - self._judged < MEASURABLE / 2:
             return
         self._judged = now()
-        (own,) = (machine for machine in machines if machine.number == member.number)
         estimate = _Estimate(self._pace, machines, record.step_seconds)
-        admitted = estimate.admitted()
-        seconds = estimate.of(machines).quarter.seconds
-        is_surplus = own not in admitted and seconds >= MEASURABLE
-        self._in_a_row = self._in_a_row + 1 if is_surplus else 0
-        is_sure = is_surplus and (seconds >= OBVIOUS or self._in_a_row >= RECORDS)
-        has_own_data = all(machine.data != own.data for machine in admitted)
-        leaves = is_sure and not (has_own_data or member.options.stay) and now() - self._began < FIRST_SECONDS
-        if member.client.store.pushes and (leaves or own is estimate.guests[0]):
-            await self._tell_host(estimate.verdict(leaves))
-        if not is_sure:
-            return
-        line = estimate.harm([*admitted, own], admitted)
-        if leaves:
-            raise RefusalError(
-                f"machine {own.name} is turned away: {line}; to train all the same, use `dopt join --stay` or stay=True"
-            )
-        if not self._has_warned:
-            self._has_warned = True
-            reason = "; it stays, since no other machine has its data" if has_own_data else ""
-            member.client.warn(f"step {record.reached}: {line}{reason}")
+        helpful = estimate.helpful()
+        # An outage slows a single round.
+        self._in_a_row = {each.name: self._in_a_row.get(each.name, 0) + 1 for each in machines if each not in helpful}
+        for machine in machines:
+            # A full host is the fault of no single machine, so only the surplus ones and the host hear of it.
+            is_of_interest = machine.number == member.number or not estimate.is_full
+            if is_of_interest and self._in_a_row.get(machine.name) == RECORDS and machine.name not in self._named:
+                self._named.add(machine.name)
+                member.client.warn(f"step {record.reached}: {estimate.harm(machine, helpful)}")
+        slows = member.options.name in self._named
+        if member.client.store.pushes and (slows or member.number == min(guest.number for guest in estimate.guests)):
+            self._tell_host(estimate.verdict(slows))
 
     def _machines(self, record: Record) -> list[Offer]:
-        """Return an offer of each machine in the order of admission; none if the last round has measured no line."""
+        """Return an offer of each machine; none if the last round has measured no line."""
         pace, member = self._pace, self._member
         is_judged = member.rules.has_capacity and member.layout.fitted and member.is_large and not member.hosts
         if not (is_judged and pace.download_rate and pace.upload_rate and record.step_seconds) or record.last:
@@ -128,16 +106,14 @@ class Admission:
         found[member.number] = member.with_data(own)
         return sorted(found.values(), key=lambda offer: (offer.name != member.founder, offer.number))
 
-    async def _tell_host(self, verdict: Verdict) -> None:
+    def _tell_host(self, verdict: Verdict) -> None:
         """Store the first verdict, and any that differs much from the last."""
         told = self._told
-        is_alike = told is not None and told.helps_bucket >= verdict.helps_bucket and not verdict.leaves
+        is_alike = told is not None and told.helps_bucket >= verdict.helps_bucket and told.slows == verdict.slows
         if told is not None and is_alike and told.machines / 2 < verdict.machines < 2 * told.machines:
             return
         self._told = verdict
-        writing = self._pace.tasks.spawn(verdicts.write(self._member.client, self._member.site, verdict))
-        if verdict.leaves:
-            await asyncio.wait([writing], timeout=MEASURABLE)
+        self._pace.tasks.spawn(verdicts.write(self._member.client, self._member.site, verdict))
 
 
 class _Estimate:
@@ -150,9 +126,9 @@ class _Estimate:
         self._at_host = member.founder if member.client.store.pushes else None
         self.guests = [machine for machine in machines if machine.name != self._at_host]
         self._host_rate = pace.download_rate * len(self.guests)
-        self._is_full = member.client.store.pushes and pace.download_rate < FULL * pace.upload_rate
+        self.is_full = member.client.store.pushes and pace.download_rate < FULL * pace.upload_rate
         self._lines = Lines(pace.upload_rate, pace.download_rate, store_trains=len(self.guests) < len(machines))
-        if self._is_full:
+        if self.is_full:
             self._lines = replace(self._lines, down=DOWNLOAD * pace.upload_rate, store_up=self._host_rate)
 
     def of(self, machines: Sequence[Offer], lines: Lines | None = None) -> RunForecast:
@@ -163,20 +139,26 @@ class _Estimate:
         member = self._member
         return traffic.forecast(lines, len(machines), member.layout.numel, self._step_seconds, work, member.small_bytes)
 
-    def admitted(self) -> list[Offer]:
-        """Return the first two machines, and each further one with which the run stays about as fast as it can be."""
-        admitted, waiting = list(self._machines[:2]), list(self._machines[2:])
-        best = self.of(admitted).speedup
+    def helpful(self) -> list[Offer]:
+        """Return the two machines with the best lines, and each further one with which the run stays about as fast."""
+        machines = list(self._machines)
+        if self.of(machines).quarter.seconds < MEASURABLE:
+            return machines
+        # Lines within a factor of two keep the order of their numbers, which noise cannot change.
+        fastest = max(guest.upload for guest in self.guests)
+        machines.sort(key=lambda each: int(math.log2(fastest / each.upload)) if each in self.guests else -1)
+        helpful, waiting = machines[:2], machines[2:]
+        best = self.of(helpful).speedup
         while waiting:
             # Rounds grow in jumps, for which only the next few machines together may make up.
-            ways = ([*admitted, *waiting[:count]] for count in range(1, len(waiting) + 1))
+            ways = ([*helpful, *waiting[:count]] for count in range(1, len(waiting) + 1))
             if any(self.of(way).speedup >= MARGIN * best for way in ways):
-                admitted.append(waiting[0])
-                best = max(best, self.of(admitted).speedup)
+                helpful.append(waiting[0])
+                best = max(best, self.of(helpful).speedup)
             del waiting[0]
-        return admitted
+        return helpful
 
-    def verdict(self, leaves: bool) -> Verdict:
+    def verdict(self, slows: bool) -> Verdict:
         """Return what the host is told about its line."""
         member = self._member
         lines = replace(self._lines, store_up=self._host_rate)
@@ -184,24 +166,24 @@ class _Estimate:
         at_bucket = self.of(self._machines, replace(self._lines, store_up=math.inf, store_trains=False))
         at_host = self.of(self._machines)
         # A busy processor also slows a short download, so its rate is only a lower bound.
-        is_full = self._is_full and at_host.quarter.seconds >= MEASURABLE
+        is_full = self.is_full and at_host.quarter.seconds >= MEASURABLE
         helps_bucket = is_full and MARGIN * at_bucket.speedup > at_host.speedup
-        return Verdict(member.options.name, self._mbit(self._host_rate), most, is_full, helps_bucket, leaves)
+        return Verdict(member.options.name, self._mbit(self._host_rate), most, is_full, helps_bucket, slows)
 
-    def harm(self, with_own: Sequence[Offer], others: Sequence[Offer]) -> str:
-        """Say why this machine makes the run slower, and what would help."""
-        slower = self.of(with_own)
+    def harm(self, machine: Offer, others: Sequence[Offer]) -> str:
+        """Say why a machine makes the run slower, and what would help."""
+        slower = self.of([*others, machine])
         loss = 1 - slower.speedup / self.of(others).speedup
         effect = f"with it, rounds need {FRAGMENTS * slower.rung.interval} steps, and the run learns about {loss:.0%} more slowly"
-        if self._is_full:
-            return (
-                f"the host's line sends about {self._mbit(self._host_rate):,.3g} Mbit/s, which serves {len(others)} machines; "
-                f"{effect}; host on a machine with a faster upload, use a bucket, or train fewer weights (LoRA)"
-            )
-        line = f"it sends {self._mbit(self._lines.up):,.3g} Mbit/s and receives {self._mbit(self._lines.down):,.3g}"
-        # A download that is about as fast as the upload does not show whose line has limited it.
-        where = " here or at the host" if self._member.client.store.pushes else ""
-        return f"{line}; {effect}; use a faster line{where}, or train fewer weights (LoRA)"
+        cause = f"it sends {self._mbit(machine.upload):,.3g} Mbit/s"
+        # A download that is about as fast as the upload does not show which of the two lines has limited it.
+        remedy = "use a faster line there or at the host" if self._member.client.store.pushes else "use a faster line"
+        if self.is_full:
+            cause = f"the host's line sends about {self._mbit(self._host_rate):,.3g} Mbit/s, which serves {len(others)} machines"
+            remedy = "host on a machine with a faster upload, use a bucket"
+        if any(other.data == machine.data for other in others):
+            remedy = f"stop it, {remedy}"
+        return f"machine {machine.name} slows the run: {cause}; {effect}; {remedy}, or train fewer weights (LoRA)"
 
     def _mbit(self, rate: float) -> float:
         return rate * 8e-6

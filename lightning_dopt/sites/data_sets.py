@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from lightning_dopt_command.store.log import Offer, OfferKey, Record
 
 LEAD = 3.0
+UNCOMPARED = "of machine "
+"""Begins the name of data of which the run could read no samples."""
 LASTING = 8
 """Records in a row after which a state of the run is announced."""
 
@@ -104,9 +106,12 @@ class DataSetNotice:
         self._shares = shares
         if shares != self._said and self._same_shares == (LASTING if self._said else 2):
             self._said = shares
+            finding = "the machines have different data, which count"
+            if any(offer.data.startswith(UNCOMPARED) for offer in record.counted):
+                finding = "could not compare the machines' data, so each machine reads all of its own, and they count"
             self._say(
-                f"the machines have different data, which count whatever their speeds: {shares}; --weight changes that, and "
-                "`--weight samples` says that they are random parts of one data set"
+                f"{finding} whatever their speeds: {shares}; --weight changes that, and --same_data on all machines "
+                "declares that the data are equal"
             )
 
 

@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from statistics import fmean
 from typing import IO, Any
 
+import torch
 from torch import Tensor
 
 from lightning_dopt_command.store.log import Offer, Record, Term
@@ -50,9 +53,55 @@ def distance(own: Mapping[FlatFragment, Anchor], shared: Mapping[FlatFragment, A
     return math.hypot(*norms)
 
 
-def terms(offer: Offer) -> list[Term]:
-    """Return the stored models that the merge of a returning site reads, its own first."""
-    return [Term(offer.site, offer.model, offer.share), *(Term(*term) for term in offer.corrections)]
+def nbytes(values: int) -> int:
+    """Return the size of a difference."""
+    return round(values * compact.bytes_per_value(BITS))
+
+
+def total(fragment: FlatFragment, files: Iterable[tuple[IO[bytes], float]]) -> dict[str, Any]:
+    """Return the content of the file for a weighted sum of differences, in the bits of the finest. Close their files."""
+    values = torch.zeros(fragment.numel, dtype=fragment.dtype, device="cpu")
+    bits = BITS
+    for file, factor in files:
+        with file:
+            stored = trees.read(file)
+        for field in fragment.fields:
+            entry = stored[field.name]
+            field.of(values).add_(compact.unpacked(entry), alpha=factor)
+            if isinstance(entry, dict):
+                bits = max(bits, entry["packed bits"])
+    return {field.name: compact.roughly(field.of(values), bits) for field in fragment.fields}
+
+
+def together(offers: Sequence[Offer]) -> Sequence[Offer]:
+    """Give models their shares in one mean. Each offer has the share for a mean with the run's model alone."""
+    samples = sum(offer.samples_alone for offer in offers)
+    if len(offers) < 2 or not samples:
+        return offers
+    of_run = fmean(offer.samples_alone * (1 / offer.share - 1) for offer in offers)
+    shared = []
+    for offer in offers:
+        share = offer.samples_alone / (samples + of_run)
+        shared.append(replace(offer, share=share, corrections=_scaled(offer.corrections, share / offer.share)))
+    return shared
+
+
+def in_turn(offers: Sequence[Offer]) -> list[Term]:
+    """Return the factors with which whole models get their shares, if they are averaged in one after the other."""
+    found = []
+    for place, offer in enumerate(offers):
+        rest = 1.0 - sum(later.share for later in offers[place + 1 :])
+        found.append(Term(offer.site, offer.model, offer.share / max(rest, offer.share)))
+    return found
+
+
+def terms(offers: Iterable[Offer]) -> list[Term]:
+    """Return the stored differences that the merge of some offers adds, each once."""
+    factors: dict[tuple[str, int], float] = defaultdict(float)
+    for offer in offers:
+        for site, model, factor in (Term(offer.site, offer.model, offer.share), *offer.corrections):
+            factors[site, model] += factor
+    return [Term(site, model, factor) for (site, model), factor in factors.items()]
 
 
 def corrections(merges: Iterable[Record], share: float) -> tuple[Term, ...]:
@@ -60,12 +109,11 @@ def corrections(merges: Iterable[Record], share: float) -> tuple[Term, ...]:
 
     When a host comes back, all sites take their differences from the same model. Without these terms they would add up.
     """
-    factors: dict[tuple[str, int], float] = defaultdict(float)
-    for record in merges:
-        assert record.merged is not None
-        for term in terms(record.merged):
-            factors[term.site, term.model] -= share * term.factor
-    return tuple(Term(site, model, factor) for (site, model), factor in factors.items())
+    return _scaled(terms(offer for record in merges for offer in record.merged), -share)
+
+
+def _scaled(summands: Iterable[Term], factor: float) -> tuple[Term, ...]:
+    return tuple(term._replace(factor=factor * term.factor) for term in summands)
 
 
 def _minus(own: Tensor, shared: Tensor) -> Tensor:

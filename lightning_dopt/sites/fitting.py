@@ -24,6 +24,18 @@ EXPECTED = 180.0
 """Seconds for which the only site of a large model keeps rounds that another could replay, after the start or a crash."""
 CATCHING_UP = 2.0
 """A site that is behind can replay the rounds of a large model this many times as fast as they close."""
+BUCKET_SECONDS, BUCKET_STEPS = 3.0, 32
+"""At a bucket, records are so many seconds or steps apart, since each costs dozens of requests."""
+SHORT_RUN = 600.0
+"""Seconds of training before that holds. Long rounds would cost a short run more than its requests do."""
+
+
+def spaced(interval: int, fastest: float, steps: int) -> int:
+    """Return the steps between two records at a bucket, for a run that has taken so many."""
+    if fastest * steps < SHORT_RUN:
+        return interval
+    least = min(BUCKET_SECONDS / fastest, BUCKET_STEPS)
+    return next(length for length in INTERVALS if length >= max(least, interval))
 
 
 def first_setting(start: int) -> Setting:

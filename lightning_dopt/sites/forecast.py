@@ -1,4 +1,4 @@
-"""Time, traffic and bill of a run of sites, in closed form. Tests compare it with the protocol on the virtual clock."""
+"""Time, traffic and bill of a run at a bucket, by :mod:`.traffic`. Tests compare it with the protocol on the virtual clock."""
 
 from __future__ import annotations
 
@@ -7,14 +7,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from lightning_dopt.plan import Plan
+from lightning_dopt.plans import slow_link
+from lightning_dopt.sync.ladder import FRAGMENTS
 
-from . import closing
-from .closer import FEW, OFFERS_AT_ONCE
+from . import closing, fitting, traffic
+from .closer import FEW
 from .closing import Timing
 from .fragments import LARGEST, StoredPiece
 from .layout import Layout, check_plan
 from .options import Averaging
-from .snapshots import DOWNLOADS, UPLOADS
+from .traffic import Lines
 
 
 @dataclass(frozen=True)
@@ -30,13 +32,9 @@ PRICES = {"s3": Prices(0.09, 5.0, 0.40), "r2": Prices(0.0, 4.5, 0.36), "folder":
 """List prices of Amazon S3 towards the internet and of Cloudflare R2; providers change them."""
 
 
-@dataclass(frozen=True)
-class StoreLink:
-    """The link of each site to the store: bytes per second, and the seconds of a request besides its transfer."""
-
-    up: float = math.inf
-    down: float = math.inf
-    latency: float = 0.05
+def bucket_lines(up: float, down: float, request_seconds: float) -> Lines:
+    """Return the lines of machines at a bucket, where about twelve requests of a round wait for each other."""
+    return Lines(up, down, latency=12 * request_seconds, store_trains=False)
 
 
 @dataclass
@@ -59,7 +57,13 @@ class StoreForecast:
 
 
 def forecast_sites(
-    plan: Plan, sites: int, shapes: Mapping[str, Sequence[int]], steps: int, link: StoreLink, step_seconds: float
+    plan: Plan,
+    sites: int,
+    shapes: Mapping[str, Sequence[int]],
+    steps: int,
+    link: Lines,
+    step_seconds: float,
+    bills: bool,
 ) -> StoreForecast:
     """Forecast a run of equal sites that start together and never fail. Encoding and the outer step take no time.
 
@@ -67,11 +71,15 @@ def forecast_sites(
         ValueError: sites cannot follow the plan.
     """
     check_plan(plan)
+    if plan.fit_link and step_seconds:
+        rung = traffic.forecast(link, sites, sum(map(math.prod, shapes.values())), step_seconds).rung
+        interval = fitting.spaced(rung.interval, step_seconds, steps) if bills else rung.interval
+        plan = slow_link(FRAGMENTS * interval, fragments=FRAGMENTS, overlap=rung.overlap, bits=rung.bits)
     return forecast_layout(Layout(plan, shapes), sites, steps, link, step_seconds)
 
 
 def forecast_layout(
-    layout: Layout, sites: int, steps: int, link: StoreLink, step_seconds: float, averaging: Averaging = "auto"
+    layout: Layout, sites: int, steps: int, link: Lines, step_seconds: float, averaging: Averaging = "auto"
 ) -> StoreForecast:
     """:func:`forecast_sites` for a given layout."""
     total = StoreForecast()
@@ -103,44 +111,25 @@ def forecast_layout(
     return total
 
 
-def _round(pieces: Sequence[StoredPiece], sites: int, link: StoreLink, timing: Timing, way: Averaging) -> StoreForecast:
-    """Return the costs of one round. Its time consists of the upload, the closing, and the rest after the record."""
+def _round(pieces: Sequence[StoredPiece], sites: int, link: Lines, timing: Timing, way: Averaging) -> StoreForecast:
+    """Return the traffic of one round, with its requests."""
     count = len(pieces)
-    message = sum(p.nbytes for p in pieces)
-    mean = sum(p.mean_bytes for p in pieces)
-    cost = StoreForecast(means=closing.uses_means(way, sites, count, message, mean))
-
-    def transfer(nbytes: float, rate: float, requests: float, at_once: int) -> float:
-        if not requests:
-            return 0.0
-        return max(nbytes / rate + link.latency, math.ceil(requests / at_once) * link.latency)
-
+    message = sum(piece.nbytes for piece in pieces)
+    mean = sum(piece.mean_bytes for piece in pieces)
+    means = closing.uses_means(way, sites, count, message, mean)
+    one = traffic.exchange(link, sites, message, mean if means else 0.0)
+    cost = StoreForecast(round_s=one.seconds, uploaded=sites * one.up, downloaded=sites * one.down, means=means)
+    upload = message / link.up
+    looks = sites * _looks(timing, one.seconds - upload)
     # Among few sites, all list and read the offers while the round is open. Otherwise only the closer does.
-    is_eager = sites <= FEW and not cost.means
-    readers = sites if is_eager else 1
-
-    upload = transfer(message, link.up, count, UPLOADS) + 3 * link.latency
-    close = (6 + math.ceil(sites / OFFERS_AT_ONCE)) * link.latency
-    others = transfer((sites - 1) * message, link.down, (sites - 1) * count, DOWNLOADS)
-    if cost.means:
-        share = math.ceil(count / sites)
-        own = transfer(sites * message / count, link.down, sites, 2 * DOWNLOADS) + mean / count / link.up
-        averaging = share * (own + 2 * link.latency)
-        rest = averaging + timing.pause(averaging) + transfer(mean, link.down, count, DOWNLOADS) + 2 * link.latency
-        cost.uploaded = sites * message + mean
-        cost.downloaded = sites * (message + mean)
-        cost.writes = count + sites * _looks(timing, averaging)
-        cost.reads = 2 * sites * count + sites
+    readers = sites if sites <= FEW and not means else 1
+    cost.writes = sites * (count + 2) + 5 * readers
+    cost.reads = sites * (6 + readers + upload / 5) + looks
+    if means:
+        cost.writes += count + looks
+        cost.reads += 2 * sites * count
     else:
-        close += others
-        rest = 0.0 if is_eager else others
-        cost.uploaded = sites * message
-        cost.downloaded = sites * (sites - 1) * message
-        cost.reads = sites * (sites - 1) * count + sites * readers
-    until_seen = timing.pause(close) if sites > 1 else 0.0
-    cost.round_s = upload + close + until_seen + rest
-    cost.writes += sites * (count + 2) + 5 * readers
-    cost.reads += sites * (6 + _looks(timing, close) + upload / 5)
+        cost.reads += sites * (sites - 1) * count
     return cost
 
 

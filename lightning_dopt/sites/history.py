@@ -247,9 +247,9 @@ class History:
         if record.added:
             await result.add_fragments(self.anchors, self.pretrained())
         self._move_to(record)
-        if record.merged is not None:
+        if record.merged:
             self.merges.append(record)
-        if record.is_written or (record.merged is not None and not record.merged.difference):
+        if record.is_written or not all(offer.difference for offer in record.merged):
             self.breaks += 1
         self.on_record(result)
         return True

@@ -68,6 +68,8 @@ class Live:
         self.peaks: Peaks = {}
         self.loss = math.nan
         """The mean loss of the last samples."""
+        self.samples = self.lost = 0.0
+        """The samples of this start, and those of them that were dropped before they were sent."""
 
     @property
     def has_work(self) -> bool:
@@ -83,6 +85,7 @@ class Live:
         """Count samples, and note their mean loss."""
         if samples:
             self.loss = loss
+        self.samples += samples
         for work in self.work.values():
             work.samples += samples
 
@@ -174,27 +177,31 @@ class Live:
         """Continue from the anchors, after the run has moved on without this site."""
         for fragment, anchor in anchors.items():
             if not self.work[fragment].written:
-                self.work[fragment] = FragmentWork()
+                anchor.clear_feedback()
+                self._keep(fragment, 0.0)
                 await self.write(fragment, anchor.values)
 
     async def rebase(self, anchor: Anchor, before: Tensor, kept: float) -> None:
         """Continue from an anchor, with a share of the unsent steps, which began at the values ``before``."""
         fragment = anchor.fragment
-        work = self.work[fragment]
-        if work.written:
+        if self.work[fragment].written:
             return
-        self.work[fragment] = FragmentWork(kept * work.samples, math.ceil(kept * work.steps))
+        self._keep(fragment, kept)
         values = anchor.values
         if kept and not fragment.buffers:
             steps = (await self.read(fragment, before.device)).sub_(before)
             values = steps.mul_(kept).add_(anchor.values.to(before.device))
         await self.write(fragment, values)
 
+    def _keep(self, fragment: FlatFragment, share: float) -> None:
+        work = self.work[fragment]
+        self.lost += (1 - share) * work.samples / len(self.work)
+        self.work[fragment] = FragmentWork(share * work.samples, math.ceil(share * work.steps))
+
     async def reset(self, anchors: Mapping[FlatFragment, Anchor]) -> None:
         """Drop all that this site has of its own, also weights that the user's code has written."""
-        for fragment, anchor in anchors.items():
-            self.work[fragment] = FragmentWork()
-            anchor.clear_feedback()
+        for fragment in anchors:
+            self._keep(fragment, 0.0)
         await self.restart(anchors)
 
     async def state_of(self, anchor: Anchor, copies: bool, copies_live: bool) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from lightning_dopt_command.store.calendar import Calendar
 from lightning_dopt_command.store.client import Busy
 from lightning_dopt_command.store.log import Offer, OfferKey, Record, at
 
-from . import anchors, compact
+from . import anchors, compact, differences
 from .fragments import StoredPiece
 from .joining import RunEntry
 from .layout import Layout
@@ -74,6 +74,11 @@ class Member(RunEntry):
     def compacts(self) -> bool:
         """Whether snapshots are compact. A plan with fixed rounds promises a result that does not depend on their times."""
         return self.is_large and self.layout.fitted and self.layout.dtype == torch.float32
+
+    @property
+    def return_bytes(self) -> int:
+        """The size of a model that returns from training alone."""
+        return differences.nbytes(self.layout.numel) if self.is_large else self.layout.snapshot_bytes
 
     @property
     def home_rate(self) -> float:

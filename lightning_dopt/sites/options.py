@@ -39,7 +39,6 @@ class SiteOptions:
     """The machine's folder under ``dopt host`` and ``dopt join``. The site keeps a copy of the model there."""
     weight: Weight = None
     offload: Offload = "auto"
-    stay: bool = False
 
     def __post_init__(self) -> None:
         _check_name("name", self.name)
@@ -57,7 +56,6 @@ class SiteOptions:
             check_int(OWNER, "shares", self.shares, 1)
         check_choice(OWNER, "averaging", self.averaging, get_args(Averaging))
         check_flag(OWNER, "pace", self.pace)
-        check_flag(OWNER, "stay", self.stay)
         check_offload(OWNER, self.offload)
         object.__setattr__(self, "weight", weights.parse(self.weight, f"{OWNER}: weight="))
         if self.closer is not None and self.averaging == "pieces":

@@ -14,7 +14,9 @@ from .pace import Pace
 T = TypeVar("T")
 
 LONGEST_WAIT = 10.0
-"""Seconds after which a site that is cut off continues alone, even if its rounds are longer."""
+"""Seconds after which a site that is cut off continues alone, even if its rounds are longer, unless a return takes longer."""
+LONGEST_RETURN = 600.0
+"""Most seconds that it waits in order to save a return."""
 LAST_WAIT = 120.0
 """Seconds for which a machine under a launcher waits for a silent store, once it has nothing left to train."""
 
@@ -39,8 +41,21 @@ class Patience:
         self.client = pace.client
 
     async def for_a_round(self, work: Awaitable[T]) -> T:
-        """Wait during training."""
-        return await self.for_seconds(work, min(self.pace.timing().round, LONGEST_WAIT))
+        """Wait during training. Waiting as long as a return takes costs at most twice as much as the better choice."""
+        least = min(self.pace.timing().round, LONGEST_WAIT)
+        return await self.for_seconds(work, max(least, min(self._return_seconds(), LONGEST_RETURN)))
+
+    def _return_seconds(self) -> float:
+        """Estimate a return by the slowest line of the last round, so that all sites wait equally long."""
+        member = self.pace.member
+        offers = self.history.head.offers
+        others = {offer.number for offer in offers} - {member.number}
+        # Steps during a return are lost only as far as others repeat them, and a pair exchanges a small model at once.
+        if len(others) < (1 if member.is_large else 2):
+            return 0.0
+        transfer = max(offer.transfer for offer in offers) or member.home_transfer
+        bits = 8 * member.return_bytes / member.layout.numel
+        return max(transfer * bits * member.layout.rounds_per_period, member.return_bytes * self.pace.byte_seconds)
 
     async def at_the_end(self, work: Awaitable[T]) -> T:
         """Wait after the last step. Without a launcher, requests end with an error after the option ``timeout``."""

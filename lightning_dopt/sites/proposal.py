@@ -10,7 +10,7 @@ from lightning_dopt_command.store import log
 from lightning_dopt_command.store.calendar import Calendar
 from lightning_dopt_command.store.log import Offer, Record
 
-from . import averaging, closing, compact, data_sets, differences, fitting
+from . import averaging, closing, data_sets, differences, fitting
 from .member import Member
 from .screening import Screen
 
@@ -54,8 +54,14 @@ class Proposal:
         self.counted_on_time = [offer for offer in self.counted if offer.step == self.step]
         counted_keys = {offer.key for offer in self.counted}
         self.still = closing.still_in_all(offer for offer in offers if offer.key in counted_keys)
-        # A record takes one returning site. Any other offers again in the next round.
-        self.returning = next((offer for offer in self.on_time if offer.returns and not offer.problem), None)
+        self.returning = [offer for offer in self.listed if offer.returns and not offer.problem]
+        if not member.rules.returns_together:  # the others offer again in the next round
+            del self.returning[1:]
+        self.merged = differences.together([offer for offer in self.returning if offer.share])
+        with_shares = {offer.key: offer for offer in self.merged}
+        self.listed = tuple(with_shares.get(offer.key, offer) for offer in self.listed)
+        # A returning site has its own difference, and so would gain nothing from a sum of two.
+        self.sums = member.rules.returns_together and member.is_large and len(differences.terms(self.merged)) > 2
         caught_up = {offer.number for offer in self.on_time if offer.samples or offer.returns}
         self.has_site_behind = bool(behind - caught_up)
 
@@ -123,9 +129,7 @@ class Proposal:
 
     def _reached(self) -> int:
         steps = [self.parent.reached, min(self.own.reached, self.step)]
-        steps += [offer.reached for offer in self.counted]
-        if self.returning is not None:
-            steps.append(self.returning.reached)
+        steps += [offer.reached for offer in (*self.counted, *self.returning)]
         return max(steps)
 
     def _adding_site(self, stopped: bool) -> str:
@@ -146,12 +150,8 @@ class Proposal:
             # The store keeps the changes too, until a snapshot replaces them. A far better link uploads that quickly.
             is_cheap = averaging.averagers(self.member, self.counted_on_time)
             nbytes = max(sum(piece.tail_bytes for piece in pieces), nbytes if is_cheap else 0)
-        if self.returning is not None and self.returning.difference:
-            values = self.layout.numel * len(differences.terms(self.returning))
-            nbytes += round(values * compact.bytes_per_value(differences.BITS))
-        elif self.returning is not None and self.returning.share:
-            nbytes += self.layout.snapshot_bytes
-        return nbytes
+        models = 1 if self.sums else len(differences.terms(self.merged))
+        return nbytes + models * self.member.return_bytes
 
     def _needs_snapshot(self, record: Record) -> bool:
         if record.last or self.asking.difference(self.parent.served):
@@ -166,9 +166,10 @@ class Proposal:
         layout = self.layout
         # The offers of each fragment count the same samples again.
         samples = self.parent.samples + sum(offer.samples for offer in self.counted) / layout.rounds_per_period
-        if self.returning is not None:
-            record = replace(record, returned=self.returning.site)
-            samples += self.returning.samples_alone
+        if self.returning:
+            first, *others = (offer.site for offer in self.returning)
+            record = replace(record, returned=first, also_returned=tuple(others), sums_returns=self.sums)
+            samples += sum(offer.samples_alone for offer in self.returning)
         if layout.fitted:
             present = layout.setting_after(self.parent)
             setting = fitting.choose(
@@ -180,6 +181,11 @@ class Proposal:
                 self.has_site_behind,
                 self.member.home_transfer,
             )
+            store = self.member.client.store
+            if store.bills and not store.pushes:
+                setting = replace(
+                    setting, interval=fitting.spaced(setting.interval, record.step_seconds, record.reached)
+                )
             record = replace(record, setting=setting)
         if layout.fragments[0].sender.inner != "sgd":
             record = replace(record, replicas=closing.replicas(self.counted))
@@ -188,9 +194,7 @@ class Proposal:
 
     def _with_sizes(self, record: Record) -> Record:
         """Add the usual size of changes, and what sites need to find their cheapest way into the run."""
-        returns = dict(self.parent.last_returns)
-        if self.returning is not None:
-            returns[self.returning.number] = self.returning.reached
+        returns = dict(self.parent.last_returns) | {offer.number: offer.reached for offer in self.returning}
         # The last model of a run stays as it was trained.
         if record.snapshot and self.member.compacts and not (record.last or record.is_tail):
             record = replace(record, compact=True, exact=self.member.unmoving)

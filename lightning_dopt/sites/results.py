@@ -15,15 +15,16 @@ from lightning_dopt._utils.profiling import phase
 from lightning_dopt.sync.ladder import FRAGMENTS
 from lightning_dopt_command.store import log
 from lightning_dopt_command.store.client import DamagedError, each
-from lightning_dopt_command.store.log import Offer, Record, Term, at, read_record
+from lightning_dopt_command.store.log import Offer, Record, at, read_record
 
-from . import added, anchors, closing, differences, remainders, snapshots, trees
+from . import added, anchors, closing, remainders, snapshots, trees
 from .closing import Timing
 from .fragments import LARGEST, FlatFragment, StoredPiece
 from .joining import WaitReminder
 from .layout import Round
 from .member import Member, Messages
 from .pretrained import Lookup
+from .returns import Returns
 from .snapshots import DOWNLOADS
 
 AVERAGED_AT_ONCE = 3
@@ -55,7 +56,7 @@ class Result:
         """The combined change of each fragment; none if no offer counts."""
         self.left_out: dict[str, str] = {}
         """The problems that the sites which averaged pieces have found, by site."""
-        self._returned: dict[Term, list[IO[bytes] | None]] = {}
+        self._returns = Returns(member, record, reads_only)
         self._precise = remainders.wanted(record.counted, due.fragments) if record.means else set()
         self._added: list[IO[bytes]] = []
         self._combining = asyncio.Lock()  # a decoded piece is many times as large as its message
@@ -67,10 +68,8 @@ class Result:
         Raises:
             DamagedError: an object is missing or damaged.
         """
-        if self.record.merged is not None:
-            for term in differences.terms(self.record.merged):
-                if term not in self._returned:
-                    self._returned[term] = await self._model_of(term)
+        if self.record.merged:
+            await self._returns.collect()
         if self.record.added and not self._added:
             self._added = await self._added_anchors()
         if not self.record.counted:
@@ -91,13 +90,6 @@ class Result:
             await each(self._from_offers, list(self._missing.values()), at_once)
         self.messages.clear()
 
-    async def _model_of(self, term: Term) -> list[IO[bytes] | None]:
-        """Return the files with the model of a site that returns from training alone."""
-        blobs = self.member.returned_models.get(term.model)
-        if term.site == self.member.site and blobs:
-            return [blob.file for blob in blobs]
-        return await snapshots.download(self.client, at(log.ALONE, term.model, term.site))
-
     async def _added_anchors(self) -> list[IO[bytes]]:
         """Return the files with the anchors of the weights that this round adds."""
         own = self.member.unfrozen
@@ -117,7 +109,7 @@ class Result:
             shared[anchor.fragment] = anchor
 
     async def apply(self, shared: Mapping[FlatFragment, anchors.Anchor]) -> None:
-        """Take the outer steps, and free :attr:`directions`. Then average with the model of a site that returns."""
+        """Take the outer steps, and free :attr:`directions`. Then average with the models that return."""
         record = self.record
         still = added.names_at(record.still, self.round.fragments)
 
@@ -135,22 +127,11 @@ class Result:
 
         for fragment in list(self.directions):
             await asyncio.to_thread(step, fragment)
-        if record.merged is not None:
-            await asyncio.to_thread(self._merge, shared, record.merged)
+        if record.merged:
+            await asyncio.to_thread(self._returns.merge, shared)
         if record.compact:
             for anchor in shared.values():
                 await asyncio.to_thread(anchor.round, record.exact)
-
-    def _merge(self, shared: Mapping[FlatFragment, anchors.Anchor], offer: Offer) -> None:
-        for term, files in self._returned.items():
-            # A model lacks the fragments that were added while its site was away.
-            for anchor, file in zip(shared.values(), files, strict=False):
-                assert file is not None
-                with file:
-                    if offer.difference and not anchor.fragment.buffers:
-                        differences.add(anchor, file, term.factor)
-                    elif term.site == offer.site:
-                        anchor.average_with(file, offer.share)
 
     def _done(self, piece: StoredPiece) -> None:
         """Free the messages of a combined piece. Their memory shrinks as that of :attr:`directions` is filled."""

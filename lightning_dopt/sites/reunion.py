@@ -1,8 +1,8 @@
 """The way back into the run of a site that trains alone. It runs in the background, while the site continues to train.
 
 The site catches up, uploads its model, and makes an offer that names it. The record that takes this offer tells all sites to
-average the two models, each weighted by the samples that only it has seen. A small model travels whole, with its outer
-momentum, and a large one as a difference (:mod:`.differences`).
+average the run's model with all that return, each weighted by the samples that only it has seen.
+A small model travels whole, with its outer momentum, and a large one as a difference (:mod:`.differences`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from lightning_dopt_command.store import log
 from lightning_dopt_command.store.client import now
 from lightning_dopt_command.store.log import Offer, Record, at
 
-from . import compact, differences, snapshots, trees
+from . import differences, snapshots, trees
 from .alone import Alone, Apart
 from .anchors import IN_MEMORY, norm_of, with_sizes
 from .fragments import FlatFragment
@@ -162,12 +162,9 @@ class Reunion:
         pace = self.sender.pace
         if layout.snapshot_bytes <= self.member.small_bytes or share > LARGER:
             return False
-        nbytes: float = layout.snapshot_bytes
-        if self.member.is_large:
-            nbytes = layout.numel * compact.bytes_per_value(differences.BITS)
         # Giving up also costs the wait for the run to reach this site's step.
         steps = self.counter.step - self.alone.apart.step + max(self.counter.step - self.history.head.reached, 0)
-        return nbytes * pace.byte_seconds > steps * pace.step_seconds
+        return self.member.return_bytes * pace.byte_seconds > steps * pace.step_seconds
 
     # ------------------------------------------------------------------ with its model
 
@@ -184,7 +181,7 @@ class Reunion:
                 if await self._is_stale(upload, offer):
                     return False
                 if await self._take_part(offer):
-                    self._say_returned(offer, replaces)
+                    self._say_returned(self.history.head.returns[offer.site], replaces)
                     return self.alone.holds
         finally:
             # This frees the blobs, but keeps the step for the next attempt.
@@ -247,7 +244,7 @@ class Reunion:
         record, result = await self.sender.round(self.sender.with_features(offer), {})
         await history.apply(record, result)
         await asyncio.sleep(0)
-        if record.returned != offer.site:
+        if offer.site not in record.returns:
             return False
         self.alone.lead = max(offer.reached - due.step, 0)
         return True

@@ -19,7 +19,7 @@ from lightning_dopt.sync.ladder import BITS, Rung
 from lightning_dopt_command.store.log import Offer, Record
 
 from .anchors import fingerprint
-from .capacity import Admission, PayoffNotice
+from .capacity import LineNotice, PayoffNotice
 from .data_sets import DataSetNotice
 from .features.base import SiteFeature
 from .fragments import FlatFragment
@@ -85,7 +85,7 @@ class StoreRounds:
         self.pending: deque[PendingRound] = deque()
         """Oldest first. Only a slow site has several."""
         self._payoff = PayoffNotice(pace)
-        self._admission = Admission(pace)
+        self._lines = LineNotice(pace)
         self._data_sets = DataSetNotice(self.client.say)
         self._announced_rung: Rung | None = None
 
@@ -233,7 +233,7 @@ class StoreRounds:
         keeps_steps = self._keeps_later_steps(pending, record, own)
         self._note_result(own)
         if pending.sent is not None:
-            await self._admission.on_applied(record)
+            self._lines.on_applied(record)
             self.freezing.compare(pending.still, record, pending.fragments)
             if outcome.result is not None:
                 for feature in self.features:
@@ -260,7 +260,7 @@ class StoreRounds:
             await self._reset()
         elif before_merge and stepped and not has_moved_on:
             await self._follow_merge(record, before_merge)
-        elif has_moved_on or record.merged is not None:
+        elif has_moved_on or record.merged:
             # Anchors have changed that the merge above has not seen.
             await self.live.restart(history.anchors)
         if pending.work.written and (has_moved_on or not keeps_steps):
@@ -291,15 +291,15 @@ class StoreRounds:
 
     def _anchors_before_merge(self, pending: PendingRound, record: Record) -> dict[FlatFragment, Tensor]:
         """Copy the anchors that only a returning model changes in this round. Fitted rounds are long at such a time."""
-        if record.merged is None or not self.layout.fitted:
+        if not record.merged or not self.layout.fitted:
             return {}
         anchors = self.history.anchors
         return {fragment: anchors[fragment].values.clone() for fragment in anchors if fragment not in pending.fragments}
 
     async def _follow_merge(self, record: Record, before: dict[FlatFragment, Tensor]) -> None:
         """Keep the unsent steps, as far as the model that they began from has not been replaced."""
-        assert record.merged is not None
-        kept = min(1.0, 2 * (1.0 - record.merged.share))
+        replaced = min(sum(offer.share for offer in record.merged), 1.0)
+        kept = min(1.0, 2 * (1.0 - replaced))
         for fragment, values in before.items():
             await self.live.rebase(self.history.anchors[fragment], values, kept)
 
@@ -338,12 +338,14 @@ class StoreRounds:
             self.live.give_back(anchors, pending.work, pending.sent or {})
 
     def _announce_rung(self) -> None:
-        """Tell the user when fitted rounds get another length or other bits."""
+        """Tell the user when fitted rounds begin, and when their length has changed by more than a factor of two."""
         setting = self.history.head.setting
         if setting is None or setting.stretched:
             return
         rung = Rung(setting.interval, setting.bits)
-        if rung != self._announced_rung and not self.ended:
+        said = self._announced_rung
+        is_news = said is None or not said.interval / 2 <= rung.interval <= 2 * said.interval
+        if is_news and not self.ended:
             self._announced_rung = rung
             self.client.say(f"step {self.counter.step}: {rung}")
 

@@ -49,10 +49,14 @@ class Rules:
     has_small_means: bool
     """Whether means have four bits, and are computed by the best-connected sites."""
     has_capacity: bool
-    """Whether a machine that makes the run slower is turned away."""
+    """Whether a machine that makes the run slower is named."""
     checks_itself: bool
     shares_evaluations: bool
     """Whether the Trainer of transformers has the same metrics and the same best model on all machines."""
+
+    # From format 5 on:
+    returns_together: bool
+    """Whether a record takes all sites that return, and epochs leave out the work that they have lost."""
 
     @classmethod
     def of(cls, run_format: int, options: SiteOptions) -> Rules:
@@ -82,4 +86,5 @@ class Rules:
             has_capacity=run_format >= 4,
             checks_itself=run_format >= 4 and has_launcher,
             shares_evaluations=run_format >= 4 and has_launcher,
+            returns_together=run_format >= 5,
         )

@@ -165,7 +165,7 @@ class OfferSender:
             result = await self._result(record, messages, parent, due)
 
         # Written weights and the model of a returning site are larger than the messages of later rounds will be.
-        is_typical = offer.site in record.on_time and record.merged is None and not offer.written
+        is_typical = offer.site in record.on_time and not record.merged and not offer.written
         if nbytes and is_typical:
             seconds = now() - began - closer.idle
             on_link = self.member.link.seconds - link_seconds_before

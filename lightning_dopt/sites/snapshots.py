@@ -359,5 +359,4 @@ async def _sweep_returns(client: Client, older: int, merges: list[Record]) -> No
 
 
 def _models_in(merges: Iterable[Record]) -> set[tuple[str, int]]:
-    offers = [record.merged for record in merges if record.merged is not None]
-    return {(term.site, term.model) for offer in offers for term in differences.terms(offer)}
+    return {(term.site, term.model) for record in merges for term in differences.terms(record.merged)}

@@ -65,6 +65,15 @@ class RunForecast(NamedTuple):
 def of_quarter(lines: Lines, machines: int, weights: float, bits: int, small_bytes: float = IN_MEMORY) -> Traffic:
     """Return the traffic for a quarter of so many weights."""
     message, mean = _MESSAGE[bits] * weights / FRAGMENTS, _MEAN * weights / FRAGMENTS
+    everything = exchange(lines, machines, message)
+    if not averaging.pays(machines, message, mean, averaging.SECOND_HOP * small_bytes):
+        return everything
+    by_mean = exchange(lines, machines, message, mean)
+    return by_mean if lines.store_trains else min(everything, by_mean)
+
+
+def exchange(lines: Lines, machines: int, message: float, mean: float = 0.0) -> Traffic:
+    """Return the traffic for messages of so many bytes. Without a ``mean``, all machines read all messages."""
     guests = machines - lines.store_trains
     if machines < 2:
         return Traffic(0.0, 0.0, 0.0, means=False)
@@ -76,17 +85,16 @@ def of_quarter(lines: Lines, machines: int, weights: float, bits: int, small_byt
         return max(nbytes / lines.down, guests * nbytes / lines.store_up)
 
     others = (machines - 1) * message
-    # The host's own change arrives during the upload.
-    early = message if lines.store_trains else 0.0
-    seconds = max(sending(message), receiving(early)) + receiving(others - early)
-    everything = Traffic(seconds + lines.latency, message, others, means=False)
-    if not averaging.pays(machines, message, mean, averaging.SECOND_HOP * small_bytes):
-        return everything
+    if not mean:
+        # The host's own change arrives during the upload.
+        early = message if lines.store_trains else 0.0
+        seconds = max(sending(message), receiving(early)) + receiving(others - early)
+        return Traffic(seconds + lines.latency, message, others, means=False)
     if lines.store_trains:
         return Traffic(sending(message) + receiving(mean) + 2 * lines.latency, message, mean, means=True)
     # Each machine reads its share of all changes, and stores that share of the mean.
     up, down = message + mean / machines, others / machines + mean
-    return min(everything, Traffic(sending(up) + receiving(down) + 2 * lines.latency, up, down, means=True))
+    return Traffic(sending(up) + receiving(down) + 2 * lines.latency, up, down, means=True)
 
 
 def forecast(

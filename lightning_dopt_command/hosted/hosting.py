@@ -108,8 +108,8 @@ def _invite(service: server.Host, options: HostOptions, folder: Folder, launcher
         raise RefusalError(f"--address {options.address}: {error}") from None
     folder.write(INVITATION, public.word + "\n")
     launcher.say(f"serving at {public.address}; the invitation is in {folder.typed / INVITATION}, keep it secret")
-    launcher.say(f"to see all machines in a browser: {terminal.join(['dopt', 'watch', str(folder.typed)])}")
-    launcher.say("on each other machine, run:")
+    watch = terminal.join(["dopt", "watch", str(folder.typed)])
+    launcher.say(f"`{watch}` shows all machines in a browser; on each other machine, run:")
     command = terminal.join(options.command) or "python train.py"
     print(f"\n  dopt join {public.word} -- {command}\n", flush=True)
     if options.address is None:

@@ -196,8 +196,8 @@ class Launcher:
             environment["DOPT_ALLOW_CHANGES"] = "1"
         if self._options.local_fits:
             environment["DOPT_LOCAL_FITS"] = "1"
-        if self._options.stay:
-            environment["DOPT_STAY"] = "1"
+        if self._options.same_data:
+            environment["DOPT_SAME_DATA"] = "1"
         if self._options.weight is not None:
             environment["DOPT_WEIGHT"] = self._options.weight
         if self.is_lockstep or (self._uplink is not None and self._uplink.view.is_lockstep):

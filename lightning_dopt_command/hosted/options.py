@@ -51,6 +51,7 @@ class LauncherOptions:
     allow_changes: bool
     local_fits: bool
     weight: str | None
+    same_data: bool
     stay: bool
 
 
@@ -92,8 +93,9 @@ class _LauncherParser(argparse.ArgumentParser):
             "`samples` on all machines says that all data are random parts of one data set"
         )
         self.add_argument("--weight", metavar="NUMBER|samples", help=weight)
-        stay = "train even if this machine makes the run slower (default: it is turned away in its first minutes)"
-        self.add_argument("--stay", action="store_true", help=stay)
+        same = "on all machines: declare that their data sets are equal, if the run cannot tell that from their samples"
+        self.add_argument("--same_data", action="store_true", help=same)
+        self.add_argument("--stay", action="store_true", help="has no effect, since no machine is turned away")
 
     def error(self, message: str) -> NoReturn:
         raise RefusalError(message)

@@ -7,6 +7,7 @@
     sites/<number>                the name that has claimed this number
     names/<name>                  its number, for a site that returns
     data/<step>/<site>/<piece>    a piece of a site's change
+    data/<step>/returns/...       the sum of the models that return with a record, if it orders one
     offers/<step>/<site>          written after the pieces; <site>.left is a goodbye
     rounds/<step>                 the record: which offers count, with which weights; never deleted
     means/<step>/<piece>          the mean of a piece, if the record orders means
@@ -40,6 +41,7 @@ and records get none of their fields, so that sites of earlier releases can stil
 Format 3 has added what makes a script mean the same on all machines, the usual size of changes, and compact forms of large models.
 Format 4 has added the data of an offer, by which it is weighed, the notes of features, a key for hashes of samples and texts,
 and means of four bits, which the best-connected sites compute.
+Format 5 has added records with which several sites return.
 Runs of earlier formats keep their length and their rules.
 """
 
@@ -59,7 +61,7 @@ from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.store.calendar import Calendar, LoopReport
 from lightning_dopt_command.store.client import Checksum, Client, DamagedError, Seal
 
-FORMAT = 4
+FORMAT = 5
 RUN, MODEL, STOP, CONSTANTS, LEFT = "run.json", "model.json", "stop", "constants", ".left"
 ALIVE, ENDED, FOUNDER = "alive", "ended", "founder"
 ALONE, ALONE_PARTS = "alone", "alone-parts"
@@ -414,6 +416,9 @@ class Record:
     """See :attr:`Offer.still`. The outer step does not move these tensors."""
     returned: str = ""
     """The site that returns from training alone in this round. Its model is averaged with the run's after the outer step."""
+    also_returned: tuple[str, ...] = ()
+    sums_returns: bool = False
+    """Whether sites read the sum of the returning models instead of each."""
     calendar: Calendar | None = None
     """``None`` in the first record, and in runs without a launcher or of an earlier format."""
     usual: Usual | None = None
@@ -473,19 +478,21 @@ class Record:
         return {offer.site: offer for offer in self.offers if offer.step == self.step}
 
     @property
-    def merged(self) -> Offer | None:
-        """The offer of the site that has returned, if it brings a model."""
-        offer = self.on_time.get(self.returned)
-        if offer is None or not offer.share:
-            return None
-        return offer
+    def returns(self) -> dict[str, Offer]:
+        """The offers with which sites have returned from training alone, by site."""
+        return {site: self.on_time[site] for site in (self.returned, *self.also_returned) if site}
+
+    @property
+    def merged(self) -> list[Offer]:
+        """Those of :attr:`returns` that bring a model."""
+        return [offer for offer in self.returns.values() if offer.share]
 
     def encode(self) -> bytes:
         """Return the content of the record's object in the store."""
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.compare}
         # Sites of earlier releases cannot read a record with fields that they do not know.
         for f in fields(self):
-            if f.name in (*_SINCE_FORMAT_2, *_SINCE_FORMAT_3, *_SINCE_FORMAT_4) and values[f.name] == f.default:
+            if f.name in _LATER_FIELDS and values[f.name] == f.default:
                 del values[f.name]
         if self.setting is not None:
             values["setting"] = self.setting.plain()
@@ -498,7 +505,7 @@ class Record:
 
 _SINCE_FORMAT_2 = ("setting", "samples", "replicas", "without_momentum", "returned", "calendar")
 _SINCE_FORMAT_3 = ("added", "still", "usual", "total_bytes", "compact", "exact", "served", "last_returns", "hashes")
-_SINCE_FORMAT_4 = ("averagers",)
+_LATER_FIELDS = (*_SINCE_FORMAT_2, *_SINCE_FORMAT_3, "averagers", "also_returned", "sums_returns")
 
 
 @lru_cache(maxsize=2)  # simulated sites share a process
@@ -506,7 +513,7 @@ def parse_record(content: bytes) -> Record:
     """Read a record."""
     given = json.loads(content)
     given["offers"] = tuple(Offer(**offer) for offer in given["offers"])
-    for name in ("fingerprint", "still", "without_momentum", "exact", "served", "hashes", "averagers"):
+    for name in ("fingerprint", "still", "without_momentum", "exact", "served", "hashes", "averagers", "also_returned"):
         given[name] = tuple(given.get(name, ()))
     given["last_returns"] = tuple(map(tuple, given.get("last_returns", ())))
     if "usual" in given:

@@ -77,6 +77,7 @@ class LaterRun(Store):
         self.number = number
         self.url = f"{whole.url.rstrip('/')}/{prefix(number).rstrip('/')}"
         self.pushes = whole.pushes
+        self.bills = whole.bills
         self._prefix = prefix(number)
 
     @property

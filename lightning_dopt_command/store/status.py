@@ -241,7 +241,7 @@ def _incidents(records: Sequence[Record]) -> list[str]:
     for offer in left_out[-10:]:
         step = min(offer.step, records[-1].reached)
         lines.append(f"step {step}: {offer.name} was left out: {problem_in_words(offer.problem)}")
-    return lines + [_return(record.on_time[record.returned]) for record in records if record.returned][-10:]
+    return lines + [_return(offer) for record in records for offer in record.returns.values()][-10:]
 
 
 def _fragments(model: Mapping[str, Any]) -> int:
@@ -297,7 +297,7 @@ async def _sites(client: Client, records: Sequence[Record], rounds: _RoundSlots)
                 untrained = offer.samples == 1 and offer.steps == rounds.period(offer.step) > 1
                 if not untrained:
                     site.samples[rounds.slot(offer.step)] += round(offer.samples)
-            if offer is record.merged:
+            if offer in record.merged:
                 site.samples_alone += round(offer.samples_alone)
     for number, steps in counted.items():
         site = sites[number]

@@ -56,6 +56,8 @@ class Store(ABC):
     url: str
     witness: str | None = None
     """The key of an object that is known to exist. While it is missing, the store is away."""
+    bills = True
+    """Whether requests may cost money, unless it :attr:`pushes`."""
     pushes = False
     """Whether the store tells this process of new objects, so that looking for them costs no request."""
 
@@ -157,6 +159,8 @@ def _open_host(url: str) -> Store:
 
 class FolderStore(Store):
     """A folder, local or mounted. A file is written under a hidden name, flushed, and then linked or renamed."""
+
+    bills = False
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.root = Path(path).expanduser().absolute()

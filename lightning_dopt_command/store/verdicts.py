@@ -23,16 +23,16 @@ class Verdict:
     """Whether the host's line has limited the rate. Otherwise it may carry more."""
     helps_bucket: bool
     """Whether the present machines would learn faster at a bucket."""
-    leaves: bool
-    """Whether the machine is turned away."""
+    slows: bool
+    """Whether the machine makes the run slower."""
 
     def __str__(self) -> str:
         amount = "about" if self.is_full else "at least"
         line = (
             f"this host's line sends {amount} {self.mbit:,.0f} Mbit/s, which serves {amount} {self.machines:d} machines"
         )
-        if self.leaves:
-            line = f"machine {self.name} is turned away, since it would make the run slower; {line}"
+        if self.slows:
+            line = f"machine {self.name} slows the run, and its terminal says why; {line}"
         if self.helps_bucket:
             line += "; a bucket or a host with a faster upload would be faster: `dopt join s3://...` on all machines"
         return line
@@ -48,7 +48,8 @@ async def lines(client: Client) -> list[str]:
     found = []
     for site in filter(SITE.fullmatch, await client.names(CAPACITY)):
         with suppress(DamagedError, ValueError, TypeError):
-            verdict = Verdict(**json.loads(await client.read(f"{CAPACITY}/{site}") or b""))
+            stored = dict(json.loads(await client.read(f"{CAPACITY}/{site}") or b""))
+            verdict = Verdict(**{"slows": stored.pop("leaves", False), **stored})  # its name in format 4
             if NAME.fullmatch(verdict.name):
                 found.append(str(verdict))
     return found

@@ -14,7 +14,7 @@ import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.outer import BoundedNesterov, ScaledNesterov, shaping
 from lightning_dopt.sites import closing, trees
-from lightning_dopt.sites.forecast import StoreLink, forecast_layout
+from lightning_dopt.sites.forecast import bucket_lines, forecast_layout
 from lightning_dopt.sites.layout import Layout, check_plan
 from lightning_dopt.strategies.asynchronous.runtime import Count, HubRule, HubSimulation, LocalSteps, StepWeights
 from lightning_dopt_command.store.client import Checksum
@@ -701,7 +701,7 @@ def billed(stores):
 @pytest.mark.parametrize(("n", "averaging"), [(2, "auto"), (4, "all"), (6, "pieces")])
 def test_the_forecast_is_close_to_the_protocol(n, averaging):
     run, stores, sites = traffic(n, averaging)
-    cost = forecast_layout(run.layout, n, 6, StoreLink(5e4, 2e5, 0.05), 20.0, averaging)
+    cost = forecast_layout(run.layout, n, 6, bucket_lines(5e4, 2e5, 0.05), 20.0, averaging)
     assert cost.means == sites[0].head.means == (n == 6)
     assert cost.seconds == pytest.approx(max(site.ended_at for site in sites), rel=0.15)
     assert cost.downloaded == pytest.approx(sum(store.moved["down"] for store in stores), rel=0.15)

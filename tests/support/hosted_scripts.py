@@ -153,7 +153,7 @@ def ddp(script, folder, machines=2, check=True):
 
 def findings(outcome):
     """Return the kinds of the warnings of a machine's self-check, from its closing line."""
-    found = re.search(r"self-check (?:passed|warned of ([a-z, ]+)):", outcome.said)
+    found = re.search(r"self-check (?:passed|saw \d+ dropped changes|warned of ([a-z, ]+)):", outcome.said)
     assert found, "the machine has printed no closing line"
     return set(re.findall(r"\w+", found[1] or ""))
 

@@ -237,7 +237,7 @@ class ScaledRun:
             offer | {"at": self.disk.appeared[f"rounds/{record['step']:010}"]}
             for record in self.run.records
             for offer in record["offers"]
-            if offer["site"] == record.get("returned") and offer.get("share")
+            if offer["site"] in [record.get("returned"), *record.get("also_returned", ())] and offer.get("share")
         ]
 
     def lines(self, text):

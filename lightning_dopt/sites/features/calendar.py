@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from statistics import fmean
 from typing import Any
 
 from typing_extensions import override
@@ -18,6 +19,9 @@ from lightning_dopt.sites.own_copy import Saved
 from lightning_dopt.sites.start import Start
 from lightning_dopt_command.store.calendar import ON_REQUEST, Calendar, LoopReport
 from lightning_dopt_command.store.log import Offer, Record
+
+LEAST_KEPT = 0.1
+"""This share of a machine's reading always counts, so that a run ends even if all changes from some data are lost."""
 
 
 class SiteCalendar(SiteFeature):
@@ -109,7 +113,19 @@ class SiteCalendar(SiteFeature):
     def before_send(self, offer: Offer, fragments: Sequence[FlatFragment]) -> Offer:
         if self._progress is None:
             return offer
-        return replace(offer, progress=self.report(self._stored, self.site.ended and not offer.returns))
+        report = self.report(self._stored, self.site.ended and not offer.returns)
+        return replace(offer, progress=replace(report, passes=report.passes * self._kept(offer)))
+
+    def _kept(self, offer: Offer) -> float:
+        """Return the share of this start's samples that the model has, or will get."""
+        site = self.site
+        if not (site.live.samples and site.member.rules.returns_together):
+            return 1.0
+        lost = site.live.lost + site.standing.dropped_alone + site.standing.dropped / site.layout.rounds_per_period
+        if offer.returns:  # of the steps during its upload, it keeps those that no other site has taken
+            lead = max(offer.reached - offer.step, 0)
+            lost += fmean(work.samples * max(1 - lead / max(work.steps, 1), 0) for work in site.live.work.values())
+        return max(1 - lost / site.live.samples, LEAST_KEPT)
 
     @override
     async def after_sync(self) -> None:

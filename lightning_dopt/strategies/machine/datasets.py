@@ -11,7 +11,9 @@ import hmac
 import os
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
+from itertools import chain
 from numbers import Integral, Real
 from typing import Any
 
@@ -21,12 +23,15 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_dopt.checkpoints.rng import RandomStream
 from lightning_dopt.lightning import sized_len
+from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.machine.samplers import plain_keys, twin_of
 
 DECLARED = "dopt_data_id"
 """The attribute by which a data set declares its content. Machines with equal values have the same samples in the same order."""
 SAMPLES = 8
 """The number of samples that stand for a data set."""
+VALUES = 256
+"""The most values of a tensor that enter the hash of its sample."""
 _DEPTH = 8
 
 
@@ -49,28 +54,31 @@ def is_indexed(loader: Any) -> bool:
 def evidence_of(loader: Any, keys: Sequence[Any] = ()) -> object | None:
     """Describe the data set of a loader by its declaration, or else by the samples with these keys; ``None`` if neither tells."""
     dataset: Any = getattr(loader, "dataset", loader)
-    declared = getattr(dataset, DECLARED, None)
+    declared = getattr(dataset, DECLARED, os.environ.get(launcher.SAME_DATA))
     if declared is not None:
         return sized_len(dataset), str(declared)
     if not is_indexed(loader) or not keys:
         return None
+    indices = set(_describe(None, plain_keys(keys)))
     try:
         samples = _read(loader, keys)
+        # A data set may hand out only its indices, and leave the loading to the collate function or the module.
+        if indices.issuperset(chain(*samples)):
+            samples = _read(loader, keys, loader.collate_fn)
+            if len({frozenset(sample) - indices for sample in samples}) < 2:
+                return None
     except Exception:  # a hook may have yet to prepare the data set; if it is broken, training will say so
-        return None
-    # A data set may hand out only its indices, and leave the loading to the collate function or the module.
-    if {value for sample in samples for value in sample} <= set(map(repr, _values(plain_keys(keys), _DEPTH))):
         return None
     return sized_len(dataset), samples
 
 
-def _read(loader: DataLoader[Any], keys: Sequence[Any]) -> list[list[str]]:
+def _read(loader: DataLoader[Any], keys: Sequence[Any], collate: Any = None) -> list[list[str]]:
     """Describe samples as the loader reads them: in a worker if it has any, since a file that is opened here would be shared."""
     reader = twin_of(
         loader,
         sampler=keys,
         batch_sampler=None if loader.batch_sampler is None else [[key] for key in keys],
-        collate_fn=_describe,
+        collate_fn=partial(_describe, collate),
         num_workers=min(loader.num_workers, 1),
         worker_init_fn=partial(_start_worker, loader.worker_init_fn),
         generator=torch.Generator().manual_seed(0),
@@ -93,36 +101,69 @@ def _start_worker(start: Callable[[int], None] | None, worker: int) -> None:
     torch.default_generator.manual_seed(0)
 
 
-def _describe(samples: Any) -> list[str]:
-    return list(map(repr, _values(samples, _DEPTH)))
+def _describe(collate: Any, samples: Any) -> list[str]:
+    leaves = _leaves(samples if collate is None else collate(samples), _DEPTH)
+    return [repr(value) for leaf in leaves for value in _values(leaf)]
 
 
-def _values(sample: Any, depth: int) -> Iterator[Any]:
-    if isinstance(sample, torch.Tensor):
-        yield from _values_of_tensor(sample)
-    elif isinstance(sample, Integral):
-        yield int(sample)
-    elif isinstance(sample, Real):
-        yield f"{float(sample):.3g}"
+def hash_of_sample(key: str, sample: Any) -> int:
+    """Return 40 bits for the tensors and texts of a sample; 0 if it has none. Single numbers are left out, as its index must be."""
+    content = b""
+    with suppress(Exception):  # the self-check then says that it has seen nothing
+        content = b"".join(map(_bytes_of, _leaves(sample, _DEPTH)))
+    if not content:
+        return 0
+    return int.from_bytes(hashlib.blake2b(content, digest_size=5, key=key.encode()[:64]).digest(), "big")
+
+
+def _bytes_of(leaf: Any) -> bytes:
+    if isinstance(leaf, str | bytes | list):
+        return repr(leaf).encode()
+    if isinstance(leaf, torch.Tensor) and leaf.dim() and leaf.is_cpu and leaf.layout == torch.strided:
+        leaf = (leaf.float() if leaf.dtype == torch.bfloat16 else leaf).numpy(force=True)
+    if isinstance(leaf, np.ndarray) and leaf.size > 1:
+        # An odd stride does not stay in one column of an image.
+        return bytes(leaf.flat[:: leaf.size // VALUES | 1].tobytes())
+    return b""
+
+
+def _leaves(sample: Any, depth: int) -> Iterator[Any]:
+    """Yield the tensors, arrays, long lists of numbers and single values of a sample."""
+    is_numbers = type(sample) is list and len(sample) > SAMPLES and set(map(type, sample)) <= {int, float}
+    if is_numbers or isinstance(sample, torch.Tensor | Real):
+        yield sample
     elif isinstance(sample, os.PathLike) or (isinstance(sample, str) and os.path.isabs(sample)):
         yield os.path.basename(sample)  # machines keep their copies in different folders
-    elif depth and (parts := _parts(sample)) is not None:
+    elif hasattr(sample, "__array_interface__"):  # arrays and images
+        array = np.asarray(sample)
+        yield from [array] if array.dtype.kind in "biuf" else _leaves(array.tolist(), depth - 1)
+    elif depth > 0 and (parts := _parts(sample)) is not None:
         for part in parts:
-            yield from _values(part, depth - 1)
+            yield from _leaves(part, depth - 1)
     elif sample is not None:
-        yield sample  # the text of an unknown object has its address, and so differs between machines
+        yield sample
+
+
+def _values(leaf: Any) -> Iterator[Any]:
+    if isinstance(leaf, np.ndarray):
+        leaf = torch.tensor(leaf.astype(float if leaf.dtype.kind == "f" else np.int64))
+    if isinstance(leaf, torch.Tensor):
+        yield from _values_of_tensor(leaf)
+    elif isinstance(leaf, list):
+        yield from chain(*map(_values, leaf))
+    elif isinstance(leaf, Integral):
+        yield int(leaf)
+    elif isinstance(leaf, Real):
+        yield f"{float(leaf):.3g}"
+    else:
+        yield leaf  # the text of an unknown object has its address, and so differs between machines
 
 
 def _parts(sample: Any) -> list[Any] | None:
-    if isinstance(sample, Mapping):
-        return list(sample.values())
     if isinstance(sample, list | tuple):
         return list(sample)
-    if hasattr(sample, "__array_interface__"):  # arrays and images
-        array = np.asarray(sample)
-        if array.dtype.kind in "biuf":
-            return [torch.tensor(array.astype(float if array.dtype.kind == "f" else np.int64))]
-        return [array.tolist()]
+    if isinstance(sample, Mapping):
+        return list(sample.values())
     if dataclasses.is_dataclass(sample):
         return [getattr(sample, field.name, None) for field in dataclasses.fields(sample)]
     if hasattr(sample, "to_dict"):  # graphs
@@ -141,7 +182,7 @@ def _values_of_tensor(tensor: torch.Tensor) -> Iterator[Any]:
     if values.is_complex():
         values = values.abs()
     if len(values) == 1:
-        yield from _values(values.item(), 0)
+        yield from _values(values.item())
         return
     # With weights of both signs, different samples have sums that differ in their first digit.
     weights = torch.arange(1, len(values) + 1, dtype=torch.float64, device="cpu").sin()

@@ -10,6 +10,7 @@ from torch.utils.data import DistributedSampler, RandomSampler, SequentialSample
 
 from lightning_dopt.data.sampler import PartitionSampler
 from lightning_dopt.lightning import _private, sized_len
+from lightning_dopt.sites.data_sets import UNCOMPARED
 from lightning_dopt.strategies.machine.datasets import SAMPLES, evidence_of, is_indexed, keyed_hash, spread
 from lightning_dopt.strategies.machine.samplers import Draws, plain_keys, sampler_of
 
@@ -98,7 +99,7 @@ class DataNames:
 
 def own_name(number: int) -> str:
     """Return the name of data that no other machine is known to have."""
-    return f"of machine {number}"
+    return f"{UNCOMPARED}{number}"
 
 
 def _first_keys(order: Sequence[Any], is_batch_sampler: bool) -> list[Any]:

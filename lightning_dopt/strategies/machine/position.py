@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
+from lightning_dopt.sites.data_sets import UNCOMPARED
 from lightning_dopt.strategies.base.loop import Loop
 from lightning_dopt_command.store.calendar import Calendar, LoopReport
 
@@ -71,7 +72,9 @@ def _epoch_in_words(calendar: Calendar, machines: int) -> str:
     ends_in_first_epoch = 0 < calendar.forecast.rate * calendar.last_step() < 0.99
     if not calendar.read or ends_in_first_epoch:
         return ""
-    if len(calendar.read) > 1:
+    if len(calendar.read) > 1 and any(name.startswith(UNCOMPARED) for name in calendar.read):
+        readers = f"{len(calendar.read)} data sets that the run could not compare or divide (see --same_data)"
+    elif len(calendar.read) > 1:
         readers = f"{len(calendar.read)} different data sets, of which those that end sooner are repeated"
     elif machines > 1:
         readers = f"{machines} machines with the same data"

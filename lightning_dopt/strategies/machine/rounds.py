@@ -45,6 +45,7 @@ from lightning_dopt.strategies.machine.leader import Leader
 from lightning_dopt.strategies.machine.loaders import SiteLoaders
 from lightning_dopt.strategies.machine.position import SiteLoop
 from lightning_dopt.strategies.machine.rates import scheduled_share
+from lightning_dopt.strategies.machine.samples import SampleWatch
 from lightning_dopt.strategies.machine.start import JoinedRun, SiteStart
 from lightning_dopt.strategies.machine.tensors import SiteTensors
 from lightning_dopt.strategies.machine.traits import attach_traits
@@ -97,6 +98,7 @@ class SiteRounds:
     key: str
     """See :attr:`RunEntry.key`."""
     loaders: SiteLoaders
+    samples: SampleWatch
 
     # From :meth:`join` on:
     site: Site
@@ -170,6 +172,7 @@ class SiteRounds:
 
         number, version, rules, self.key = self.run(enter)
         self.rules = Rules(**rules)
+        self.samples = SampleWatch(self.key)
         if version is not None:
             given = self.plan
             self.plan = defaults.of_format(version, given)
@@ -311,8 +314,13 @@ class SiteRounds:
 
     def before_forward(self) -> None:
         """Look for weights that hooks have written since the last step."""
+        self._settle_swap()
         self.writes.compare()
         self.unstepped.weights.compare()
+
+    def _settle_swap(self) -> None:
+        if self.tensors.take_back():
+            self.writes.synced()
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Look for weights that the forward pass has written, unless the optimizer may have changed some since."""
@@ -366,6 +374,7 @@ class SiteRounds:
 
     def _sync(self, on_leader: Callable[[], Coroutine[Any, Any, _SyncState]]) -> None:
         """Hand the work since the last sync to the protocol, wait for it, and follow its result. Collective."""
+        self._settle_swap()
         with self.tensors.at_rest():
             self.tensors.check(may_freeze=self.rules.shares_whole_model)
             # Writes of the user's code are looked for before the sync, which writes weights itself.
@@ -466,13 +475,14 @@ class SiteRounds:
 
     def show(self) -> None:
         """Put the run's model into the module, until :meth:`after_validation`, even if it has been validated before."""
+        self._settle_swap()
         self.tensors.show(self.anchors())
         self.writes.mark()
 
     @property
     def module_is_as_validated(self) -> bool:
         """Whether a checkpoint takes the module as it is, so that it holds the weights that its metrics are of."""
-        return self.tensors.shown or self._validation.own_validated_at == self.loop.step
+        return self.tensors.shown or self.tensors.is_swapped or self._validation.own_validated_at == self.loop.step
 
     def after_validation(self) -> None:
         """Continue with the site's own weights, or with those that the user's code has written."""

@@ -94,6 +94,8 @@ class SiteTensors:
         self.dtype = torch.float64 if double else torch.float32
         self._own: dict[str, Tensor] | None = None
         """This rank's own weights, while the module has those of :meth:`show`."""
+        self._aside: dict[str, Tensor] | None = None
+        """The same, while it has weights that the user's code has written in place of those."""
         self._shown: list[int] = []
         """The hashes of the shown parameters."""
         self._shown_buffers: dict[str, int] = {}
@@ -278,14 +280,31 @@ class SiteTensors:
         # Digests first, since comparing values gathers the whole model.
         written = agree and _on_any_rank(self._digests() != self._shown) and _on_any_rank(self._differs())
         present = self.present()
-        self._values = {}
-        if not written:
+        if written:
+            self._aside = own
+        else:
+            self._values = {}
             now = self._digests_of_buffers()
             for name, values in own.items():
                 if now.get(name) == self._shown_buffers.get(name):  # what the user's code has put into a buffer stays
                     local(present[name]).copy_(values)
         self.after_write(self.buffers)
         return written
+
+    @property
+    def is_swapped(self) -> bool:
+        """Whether the user's code has written over the shown weights, and training has not continued since."""
+        return self._aside is not None
+
+    def take_back(self) -> bool:
+        """Restore the site's own weights if the user's code has put the shown ones back, as a moving average does."""
+        if self._aside is None:
+            return False
+        self._own = self._aside
+        is_back = not self.hide()
+        self._aside = None
+        self._values = {}
+        return is_back
 
     def _differs(self) -> bool:
         """Return on rank 0 whether the parameters differ from the shown ones by more than rounding."""

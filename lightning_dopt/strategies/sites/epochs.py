@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any
 
+import torch
 from typing_extensions import override
 
 from lightning_dopt._utils.patch import patch, wrap
+from lightning_dopt._utils.random import key
 from lightning_dopt.checkpoints import _private_loops as loops
 from lightning_dopt.lightning import Trainer, _private, rank_zero_info
 from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
@@ -18,6 +20,7 @@ from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.machine import schedules
 from lightning_dopt.strategies.machine.features.self_check import SelfCheck, find
 from lightning_dopt.strategies.machine.features.whole_model import WholeModel
+from lightning_dopt.strategies.machine.first_pass import shared_seed
 from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt.strategies.sites import _private_epochs as private
 from lightning_dopt.strategies.sites import lengths, limits
@@ -59,6 +62,7 @@ class HostedLoop(TrainerLoop):
         self._readers: set[int] | None = None
         """The machines that divide the present epoch; ``None`` if this start has missed its beginning."""
         self._least_epochs = 0.0
+        self._skipped = 0
         self._step_before_batch: int | None = None
         """``None`` between two batches."""
         self._ends_epoch = False
@@ -75,6 +79,8 @@ class HostedLoop(TrainerLoop):
         """Let ``estimated_stepping_batches`` follow the run. ``saved`` returns what :meth:`state_dict` has, once it is loaded."""
         self._rounds = rounds
         self._saved = saved
+        if rounds.rules.checks_itself:
+            rounds.samples.attach(self.trainer, self._patches)
         kind = type(self.trainer)
         self._own_estimate = kind.estimated_stepping_batches.fget
 
@@ -116,10 +122,6 @@ class HostedLoop(TrainerLoop):
         """Decide for which length the schedules were built. The machines that start together have all told theirs by now."""
         factor = self._epoch_factor(waits=False)
         own_length = self._own_length if self._own_length > 0 else math.inf
-        if (check := self._rounds.feature(SelfCheck)) is not None:
-            check.hashes_samples = not any(
-                getattr(callback, "is_private", False) for callback in self.trainer.callbacks
-            )
         self._schedulers.choose_length(factor, own_length)
         self._has_chosen_length = True
         if self._is_shared:
@@ -238,7 +240,10 @@ class HostedLoop(TrainerLoop):
         _private.skip_steps(self.trainer, steps)
         if not self._reading.has_begun:
             self._validated_until = self.step
-        elif not self._has_skipped and not self._calendar.ended:
+        else:
+            self._skipped += steps
+        # Equal machines skip a few steps too. The closing line counts these.
+        if self._skipped > 8 + self.step / 4 and not (self._has_skipped or self._calendar.ended):
             self._has_skipped = True
             rank_zero_info(
                 "This machine skips steps to keep up with the run. Epochs, validations and schedulers follow, but a test such "
@@ -300,7 +305,8 @@ class HostedLoop(TrainerLoop):
         rounds = self._rounds
         if not rounds.rules.agrees_on_lengths or rounds.has_last_model:
             return
-        self.trainer.fit_loop.setup_data()
+        with self._drawing_alike(0):
+            self.trainer.fit_loop.setup_data()
         self._reading.begin_pass()
         own = self.progress()
         assert own is not None
@@ -329,7 +335,19 @@ class HostedLoop(TrainerLoop):
             self._least_epochs = trainer.current_epoch + 1
         self._decided_at = int(min(self._last_step_of_epoch(), self.step))
         self._check_epoch()
-        end()
+        with self._drawing_alike(1):
+            end()
+
+    @contextmanager
+    def _drawing_alike(self, occasion: int) -> Iterator[None]:
+        """Let machines with the same data draw the same data for their next epoch, as the ranks of DDP do."""
+        has_company = len(self._calendar.readers_with(self._rounds.loaders.number)) > 1
+        is_alike = has_company and self.trainer.reload_dataloaders_every_n_epochs > 0
+        with torch.random.fork_rng(devices=[], enabled=is_alike):
+            if is_alike:
+                seed = key(shared_seed(), self._rounds.loaders.seed_of_rank, self.trainer.current_epoch, occasion)
+                torch.default_generator.manual_seed(seed)
+            yield
 
     def _check_epoch(self) -> None:
         """Tell the self-check what this machine has read, if the epoch was meant to read all data."""
@@ -360,13 +378,9 @@ class HostedLoop(TrainerLoop):
     def observe(self, batch: Any) -> None:
         """Show the self-check a batch before it moves to the device."""
         check = self._rounds.feature(SelfCheck) if self._script is not None else None
-        if check is None:
-            return
-        if self.trainer.training:
+        if check is not None and self.trainer.training:
             is_divided = self._rounds.loaders.is_divisible
             check.add_training_batch(batch, self._reading.passes, self.trainer.current_epoch * is_divided)
-        elif self.trainer.validating:
-            check.add_validation_batch(batch)
 
     def _show_batches(self, done: int) -> None:
         """Set ``num_training_batches`` to the batches that are ``done`` and those that this epoch has left."""

@@ -62,4 +62,4 @@ def _lasting_name(calendar: Calendar, epoch: Calendar, number: int) -> str:
     names = {other: reader.data for other, reader in calendar.readers.items() if other in epoch.readers}
     if first in names and all(name != names[first] for other, name in names.items() if other < first):
         return names[first]
-    return own_name(first)
+    return f"as machine {first}"

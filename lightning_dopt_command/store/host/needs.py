@@ -25,6 +25,8 @@ DISK_SHARE = 0.25
 FIRST_LOOK, LATER_LOOKS = 2.0, 60.0
 """Seconds between two looks at the run, until its traffic is known and after that."""
 DAY = 86_400
+NOTABLE = 1e9
+"""Bytes of disk or traffic from which they are announced."""
 
 
 def set_budget(folder: Path, gigabytes: float | None) -> int:
@@ -62,9 +64,11 @@ async def announce(folder: Path, name: str, budget: int, say: Callable[[str], No
         model = json.loads(content)
         if announced != client.store.url:
             announced = client.store.url
-            say(disk_line(model, budget, shutil.disk_usage(folder).free + _bytes_below(folder / OBJECTS, "parts")))
+            findings.insert(
+                0, disk_line(model, budget, shutil.disk_usage(folder).free + _bytes_below(folder / OBJECTS, "parts"))
+            )
         for line in findings:
-            if line not in said:
+            if line and line not in said:
                 said.add(line)
                 say(line)
         if summary is None or summary.head.last or not summary.head.step_seconds:
@@ -73,28 +77,29 @@ async def announce(folder: Path, name: str, budget: int, say: Callable[[str], No
         if nbytes > 2 * traffic:
             traffic = nbytes
             rounds = f"{machines} machines and rounds of {summary.sync_every} steps"
-            say(f"with {rounds}, this host sends about {_in_a_day_or_less(nbytes, model, summary.head)}")
+            days = min(_days_left(model, summary.head), 1.0)
+            if days * nbytes > NOTABLE:
+                span = "until the run ends" if days < 1 else "a day"
+                say(f"with {rounds}, this host sends about {_rounded(days * nbytes)} {span}")
 
 
-def _in_a_day_or_less(nbytes: float, model: Mapping[str, Any], head: log.Record) -> str:
+def _days_left(model: Mapping[str, Any], head: log.Record) -> float:
     last_step = head.last_step(model["end"])
-    days = math.inf if last_step is None else (last_step - head.reached) * head.step_seconds / DAY
-    if days < 1:
-        return f"{_rounded(max(days, 0.0) * nbytes)} until the run ends"
-    return f"{_rounded(nbytes)} a day"
+    return math.inf if last_step is None else (last_step - head.reached) * head.step_seconds / DAY
 
 
 def disk_line(model: Mapping[str, Any], budget: int, free: int) -> str:
-    """Describe the disk that the run of a model needs."""
+    """Describe the disk that the run of a model needs; nothing if that is little, and there is room."""
     weights = sum(count for count, _, _ in model["pieces"])
     models = min(kept.MOST * SNAPSHOT_BYTES * weights, budget)
     needed = WORKING_BYTES * weights + SMALL_FILES + models
     line = f"the run needs up to {_rounded(needed)} of disk, {_rounded(models)} of it for earlier models (--keep_gb)"
-    if 0 < budget < SNAPSHOT_BYTES * weights:
+    keeps_none = 0 < budget < SNAPSHOT_BYTES * weights
+    if keeps_none:
         line += f"; one may take {_rounded(SNAPSHOT_BYTES * weights)}, so raise that to keep any"
     if needed > free:
         line += f"; only {_rounded(free)} are free, so make room, or use a --dir on a larger disk"
-    return line
+    return line if keeps_none or needed > min(NOTABLE, free) else ""
 
 
 def daily_traffic(model: Mapping[str, Any], summary: status.Summary, host: str) -> tuple[int, float]:

@@ -13,6 +13,8 @@ SHARED_EPOCHS = 6
 """The number of last epochs that the others hear of."""
 SHARED_SAMPLES = 64
 """The number of training samples whose hashes the others get."""
+OF_THE_RUN = "of the run"
+"""Follows the hash of weights that are the run's last model, which other processors may round differently."""
 _LONGEST_TEXT = 400
 
 
@@ -54,6 +56,8 @@ class Report:
     first_loss: float = 0.0
     last_loss: float = 0.0
     """Its training losses at the start and at the end of the run; 0 unless it has seen both."""
+    dropped: int = 0
+    """Its changes that the model lacks."""
 
     def encode(self) -> bytes:
         """Return the content of its object in the store."""
@@ -66,7 +70,10 @@ class Report:
         """Read what another machine has written; ``None`` if that is no report. Fields of later releases are left out."""
         try:
             given = json.loads(content)
+            if "dropped" not in given:  # 0.4.0 has hashed samples in another way
+                given |= {"dropped": 0, "first_samples": "", "training": [], "validation": []}
             return cls(
+                dropped=int(given["dropped"]),
                 name=_printable(given["name"]),
                 read={int(epoch): _numbers(samples) for epoch, samples in given["read"].items()},
                 first_samples=str(given["first_samples"]),
@@ -95,6 +102,9 @@ class Observations:
     """Many more hashes than in :attr:`Report.training`, among which the others' validation samples are sought."""
     learning_rate: float | None = None
     """The last learning rate, as a share of the highest."""
+    has_validated: bool = False
+    skipped: int = 0
+    """The steps of the run that it has not taken."""
 
 
 def _numbers(values: Iterable[Any]) -> frozenset[int]:

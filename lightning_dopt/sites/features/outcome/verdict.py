@@ -6,7 +6,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import mean
 
-from lightning_dopt.sites.features.outcome.observations import SHARED_SAMPLES, EpochRead, Observations, Report
+from lightning_dopt.sites.features.outcome.observations import (
+    OF_THE_RUN,
+    SHARED_SAMPLES,
+    EpochRead,
+    Observations,
+    Report,
+)
 
 LEAST_COVERAGE = 0.85
 """Machines that draw their samples independently reach 0.75 at most. Shares that follow their speeds miss a few percent."""
@@ -38,6 +44,10 @@ class Verdict:
     """The number of entries of the last ``state_dict`` that differ on another machine."""
     findings: dict[str, str] = field(default_factory=dict)
     """Warnings, by their kind."""
+    dropped: int = 0
+    """The changes of all machines that the model lacks."""
+    skipped: int = 0
+    has_validated: bool = False
 
     def in_words(self) -> str:
         """Return the closing line of a run."""
@@ -47,17 +57,26 @@ class Verdict:
         if self.same_batches is not None:
             parts.append("machines repeated each other's batches" if self.same_batches else "the batches differed")
         if self.leaked is not None:
-            parts.append(f"{self.leaked:.0%} of the others' validation data were trained on")
+            parts.append(f"{self.leaked:.0%} of the others' validation samples were recognized in training")
         if self.learning_rate is not None:
             parts.append(f"the learning rate ended at {self.learning_rate:.0%} of its peak")
-        if self.unequal is None:
-            parts.append("no other machine has reported its last weights")
-        elif self.unequal:
-            parts.append(f"the state_dict differs in {self.unequal} entries")
-        else:
-            parts.append("the state_dict is equal")
-        result = f"self-check warned of {', '.join(sorted(self.findings))}" if self.findings else "self-check passed"
-        return f"{result}: {', '.join(parts)}"
+        if self.skipped:
+            parts.append(f"this machine skipped {self.skipped} steps")
+        if self.unequal is not None:
+            parts.append(
+                f"the state_dict differs in {self.unequal} entries" if self.unequal else "the state_dict is equal"
+            )
+        figures = {"coverage": self.coverage, "batches": self.same_batches, "state": self.unequal}
+        if self.has_validated:
+            figures["validation"] = self.leaked
+        if unseen := [kind for kind, figure in figures.items() if figure is None]:
+            parts.append(f"not checked: {', '.join(unseen)}")
+        return f"self-check {self._result()}: {'; '.join(parts)}"
+
+    def _result(self) -> str:
+        if self.findings:
+            return f"warned of {', '.join(sorted(self.findings))}"
+        return f"saw {self.dropped} dropped changes" if self.dropped else "passed"
 
 
 class Judge:
@@ -65,9 +84,11 @@ class Judge:
 
     Args:
         number: The number of the machine.
+        is_lockstep: Whether the machines are fixed ranks, which need other advice.
     """
 
-    def __init__(self, number: int) -> None:
+    def __init__(self, number: int, is_lockstep: bool = False) -> None:
+        self._is_lockstep = is_lockstep
         self.verdict = Verdict()
         self._number = number
         self._overlapping: set[int] = set()
@@ -78,6 +99,9 @@ class Judge:
     def judge(self, own: Observations, others: Mapping[int, Report]) -> None:
         """Take the newest observations of this machine, and the reports of the others by their numbers."""
         self.verdict.learning_rate = own.learning_rate
+        self.verdict.skipped = own.skipped
+        self.verdict.has_validated = own.has_validated
+        self.verdict.dropped = sum(report.dropped for report in (own.report, *others.values()))
         self._judge_epochs(own, others)
         self._judge_batches(own.report, others)
         for other in others.values():
@@ -88,8 +112,13 @@ class Judge:
         for report in (own.report, *others.values()):
             for kind, line in report.findings.items():
                 self._find(kind, line)
+        # The finding may be another machine's, or from before a restart.
+        if "batches" in self.verdict.findings:
+            self.verdict.same_batches = self.verdict.same_batches or 1
 
     def _find(self, kind: str, line: str) -> None:
+        if self._is_lockstep and line.endswith(LOCKSTEP):
+            line = line.rpartition("; ")[0].replace("strategy.site_number", "global_rank")
         self.verdict.findings.setdefault(kind, line)
 
     def _judge_epochs(self, own: Observations, others: Mapping[int, Report]) -> None:
@@ -129,8 +158,6 @@ class Judge:
 
     def _judge_batches(self, own: Report, others: Mapping[int, Report]) -> None:
         compared = [other for other in others.values() if other.first_samples]
-        if "batches" in own.findings:
-            self.verdict.same_batches = 1
         if not own.first_samples or not compared:
             return
         names = sorted(other.name for other in compared if other.first_samples == own.first_samples)
@@ -158,7 +185,7 @@ class Judge:
             return
         self.verdict.leaked = self.verdict.leaked or 0.0
         foreign = other.validation - mine.validation
-        if not foreign or other.validation_name == mine.validation_name:
+        if not foreign:
             return
         # Data with few possible values repeat by themselves.
         usual = len(mine.validation & own.trained) / max(len(mine.validation), 1)
@@ -219,7 +246,11 @@ class Judge:
 
 def _are_two_splits(one: Report, other: Report) -> bool:
     """Return whether validation sets of one size have some samples in common, but not most."""
-    if not one.validation or one.validation_size != other.validation_size:
+    if (
+        not one.validation
+        or one.validation_size != other.validation_size
+        or one.validation_name == other.validation_name
+    ):
         return False
     common = len(one.validation & other.validation)
     return 2 <= common < 0.75 * len(one.validation)
@@ -227,4 +258,7 @@ def _are_two_splits(one: Report, other: Report) -> bool:
 
 def _differs(own: str, other: str) -> bool:
     """Machines may hold a tensor in different precisions, and their hashes then say nothing."""
-    return own != other and own.partition(":")[0] == other.partition(":")[0]
+    if own.endswith(OF_THE_RUN) and other.endswith(OF_THE_RUN):
+        return False
+    is_unequal = own.removesuffix(OF_THE_RUN) != other.removesuffix(OF_THE_RUN)
+    return is_unequal and own.partition(":")[0] == other.partition(":")[0]

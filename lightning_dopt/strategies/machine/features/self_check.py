@@ -13,53 +13,27 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.sites.features.outcome.exchange import CheckExchange
-from lightning_dopt.sites.features.outcome.observations import SHARED_SAMPLES, EpochRead
-from lightning_dopt.strategies.machine.batches import BatchSums, length_of
+from lightning_dopt.sites.features.outcome.observations import OF_THE_RUN, SHARED_SAMPLES, EpochRead
+from lightning_dopt.strategies.machine.batches import BatchSums
 from lightning_dopt.strategies.machine.datasets import keyed_hash
 from lightning_dopt.strategies.machine.features.base import Feature
 from lightning_dopt.strategies.machine.loaders import TrainingData
+from lightning_dopt.strategies.machine.samples import TRAINED, VALIDATED
 from lightning_dopt.strategies.machine.tensors import is_plain, whole
 
 if TYPE_CHECKING:
     from lightning_dopt.strategies.machine.rounds import SiteRounds
 
-VALUES = 256
-"""The most values of a sample that enter its hash."""
-FIRST_SAMPLES = 16
-TRAINED, VALIDATED, CHOSEN = 16_384, 256, 128
-"""How many of the lowest hashes stand for the training samples, for the validation samples, and for an epoch."""
+CHOSEN = 128
+"""The number of samples that stand for an epoch."""
 OBSERVED_PASSES = 2.0
 """Passes over its data after which a machine has seen nearly all samples, and hashes no more."""
 KEPT_EPOCHS = 256
 LOSSES = 8
 """The number of batches over which the first and the last loss are averaged."""
-
-
-class LowestHashes:
-    """A sample of a set, which all machines choose alike."""
-
-    def __init__(self, count: int) -> None:
-        self._count = count
-        self._parts: list[Tensor] = []
-        self._length = 0
-
-    def add(self, hashes: Tensor) -> None:
-        """Add some members."""
-        self._parts.append(hashes)
-        self._length += len(hashes)
-        if self._length > 2 * self._count:
-            self._parts = [self.take()]
-            self._length = len(self._parts[0])
-
-    def take(self) -> Tensor:
-        """Return the lowest of the members that were added since the last call."""
-        parts, self._parts = self._parts, []
-        self._length = 0
-        return _lowest(parts, self._count)
 
 
 def _lowest(parts: Iterable[Tensor], count: int) -> Tensor:
@@ -84,15 +58,11 @@ class SelfCheck(Feature):
 
     def __init__(self, rounds: SiteRounds, saved: Mapping[str, Any]) -> None:
         super().__init__(rounds, saved)
-        self.hashes_samples = True
-        """Whether the other machines may learn hashes of this one's samples."""
         self._leader = rounds.leader
-        self._key = key = rounds.key
-        generator = torch.Generator().manual_seed(int(keyed_hash(key, "samples"), 16))
-        self._factors = torch.randint(2**62, (VALUES,), generator=generator, device="cpu") * 2 + 1
-        self._trained = LowestHashes(TRAINED)
-        self._validated = LowestHashes(VALIDATED)
-        self._first: list[int] | None = []
+        self._key = rounds.key
+        self._samples = rounds.samples
+        self._samples.training.switch(True)
+        self._has_first_samples = False
         self._of_the_run: dict[str, str] = {}
         self._has_validated = False
         self._highest_rate = self._last_rate = 0.0
@@ -118,56 +88,30 @@ class SelfCheck(Feature):
 
     # ------------------------------------------------------------------ samples
 
-    def _hashes_of(self, batch: Any) -> Tensor | None:
-        """Return a hash of the largest tensors of each sample, such as its image; ``None`` unless they are in CPU memory."""
-        count = length_of(batch)
-        parts = [part for part in tensors(batch) if is_plain(part) and part.is_cpu and part.shape[:1] == (count,)]
-        if not parts or not self.hashes_samples:
-            return None
-        largest = max(part.numel() for part in parts)
-        total = torch.zeros(count, dtype=torch.int64, device="cpu")
-        for part in parts:
-            if part.numel() < largest or part.is_complex():
-                continue
-            rows = part.detach().reshape(count, -1)[:, :: math.ceil(largest / count / VALUES)]
-            if rows.is_floating_point():
-                rows = rows.float().contiguous().view(torch.int32)
-            total = total * 3 + (rows.long() * self._factors[: rows.size(1)]).sum(1)
-        # The high bits of a product with a random odd factor are the well mixed ones.
-        return (total >> 24) & (2**40 - 1)
-
     def add_training_batch(self, batch: Any, passes: float, epoch: int) -> None:
         """Note a batch after so many passes of this start. ``epoch`` is 0 unless machines divide the epochs."""
-        hashes = self._hashes_of(batch) if passes < OBSERVED_PASSES else None
-        if hashes is None:
+        if passes >= OBSERVED_PASSES:
+            self._samples.training.switch(False)
+        if self._has_first_samples or self.exchange is None:
             return
-        self._trained.add(hashes)
-        if self._first is None or self.exchange is None:
-            return
-        self._first += hashes[:FIRST_SAMPLES].tolist()
-        if len(self._first) >= FIRST_SAMPLES:
-            first, self._first = self._first[:FIRST_SAMPLES], None
-            # A few values may repeat by chance, and a loader may give placeholders.
-            if len(set(first)) > 1:
-                self._report(first_samples=keyed_hash(self._key, (first, epoch)))
-
-    def add_validation_batch(self, batch: Any) -> None:
-        """Note a batch, if it is of the first validation."""
-        if not self._has_validated and (hashes := self._hashes_of(batch)) is not None:
-            self._validated.add(hashes)
+        if (first := self._samples.first_samples(batch, epoch)) is not None:
+            self._has_first_samples = True
+            self._report(first_samples=first)
 
     def after_validation(self, name: str, size: int) -> None:
         """Note the end of a validation on so many samples, with the name of its data. Collective."""
         if not self._has_validated:
             self._has_validated = True
-            validated = _lowest(self._leader.gather(self._validated.take()), VALIDATED)
+            self._samples.validation.switch(False)
+            validated = _lowest(self._leader.gather(self._samples.validation.take(VALIDATED)), VALIDATED)
             if self.exchange is not None:
+                self._observe(has_validated=True)
                 self._report(validation=frozenset(validated.tolist()), validation_name=name, validation_size=size)
         self.collect_samples()
 
     def collect_samples(self) -> None:
         """Let the verdict follow the samples that all ranks have trained on. Collective."""
-        new = _lowest(self._leader.gather(self._trained.take()), TRAINED)
+        new = _lowest(self._leader.gather(self._samples.training.take(TRAINED)), TRAINED)
         if self.exchange is not None and len(new):
             trained = sorted(self.exchange.own.trained.union(new.tolist()))[:TRAINED]
             self._observe(trained=frozenset(trained))
@@ -185,7 +129,7 @@ class SelfCheck(Feature):
             readers: The numbers of the machines that have divided the epoch.
             is_new: Whether the next epoch may have other data.
         """
-        if data.order is None or not self.hashes_samples:
+        if data.order is None or self._samples.is_private:
             return
         planned = _lowest([_scattered(data.order.samples_of_pass())], CHOSEN)
         # A further pass follows a whole one.
@@ -227,23 +171,26 @@ class SelfCheck(Feature):
         trained = {id(parameters[name]) for name in tensors.parameters}
         for name, value in entries.items():
             if name in tensors.parameters or id(value) in trained:
-                self._of_the_run[name] = _described(value, self._key)
+                self._of_the_run[name] = described(value, self._key)
 
     @override
     def after_last_hooks(self, all_have_written: bool) -> None:
         """Compare the module with those of the other machines, and print the closing line. Collective."""
         self.collect_samples()
         entries = self.rounds.tensors.named.state(self.rounds.loop.module)
-        state = {name: _described(value, self._key) for name, value in entries.items()}
+        state = {name: described(value, self._key) for name, value in entries.items()}
         # Other processors and compilers round the outer steps differently. The records have already compared these values.
         for name, text in self._of_the_run.items():
             if text and state.get(name) == text:
-                state[name] = f"{text.partition(':')[0]}:of the run"
+                state[name] = text + OF_THE_RUN
 
         async def compare() -> None:
             assert self.exchange is not None
             head = self.rounds.site.head
             awaited = set()
+            standing = self.rounds.site.standing
+            self._report(dropped=standing.missed + bool(standing.dropped_alone))
+            self._observe(skipped=self.rounds.site.skipped)
             if self._highest_rate:
                 self._observe(learning_rate=self._last_rate / self._highest_rate)
             # A machine that leaves early has said that its model is not the run's last.
@@ -267,7 +214,7 @@ def _scattered(keys: Tensor) -> Tensor:
     return keys * 2_654_435_761 % 2**32
 
 
-def _described(value: Any, key: str) -> str:
+def described(value: Any, key: str) -> str:
     """Return the type and a hash of an entry of a state dict; nothing for an object without a text that machines share."""
     if isinstance(value, Tensor) and (is_plain(value) or not value.numel()):
         content = digests([whole(value)]) if value.numel() else None

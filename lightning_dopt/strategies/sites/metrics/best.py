@@ -17,9 +17,13 @@ from torch import Tensor
 
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.checkpoints import replica_files
-from lightning_dopt.lightning import ModelCheckpoint
+from lightning_dopt.checkpoints.rank_store import warns_on_error
+from lightning_dopt.checkpoints.tensors import separated
+from lightning_dopt.checkpoints.whole_files import WholeFiles
+from lightning_dopt.lightning import ModelCheckpoint, rank_zero_warn
 from lightning_dopt.sites import snapshots, trees
 from lightning_dopt.sites.features.metrics.best import BestExchange, Candidate, Choice, Claim, is_same, quality
+from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.machine.tensors import is_sharded
 from lightning_dopt.strategies.sites.metrics.merging import can_be_sent
 
@@ -172,6 +176,35 @@ class BestCheckpoints:
         # It has no optimizer state, so a resume must not take it for the newest checkpoint.
         if strategy.is_global_zero and os.path.isfile(path):
             os.utime(path, (self._began, self._began))
+
+
+def copy_to_machines(trainer: Any) -> None:
+    """Give each machine with fixed ranks the weights of the best checkpoints, of which only rank 0 has files. Collective."""
+    strategy = trainer.strategy
+    strategy.store.wait()
+    state = trainer.lightning_module.state_dict()
+    of_ranks = strategy.gather(_hashes(state)).values()
+    for saver in trainer.checkpoint_callbacks:
+        path = getattr(saver, "best_model_path", "")
+        hashes = _hashes(_read(path).get("state_dict", {})) if trainer.is_global_zero and path else {}
+        lacking = [name for name in hashes if any(own.get(name) != hashes[name] for own in of_ranks)]
+        path, names, content = strategy.broadcast((path, list(hashes), hashes and _content(trainer, path, lacking)))
+        if not names:
+            if path:
+                rank_zero_warn(f"the best checkpoint could not be copied to the other machines; it is at {path}")
+            continue
+        tensors = state | content.pop("state_dict")
+        checkpoint = TrainerLoop(trainer).checkpoint_of(state) | content
+        checkpoint["state_dict"] = {name: tensors[name] for name in names}
+        if trainer.node_rank == 0:
+            continue
+        # With the same name, it would replace the original on a shared disk, or be taken for it by a resume.
+        own = Path(strategy.store.paths.here(path))
+        saver.best_model_path = str(own.parent / f"machine{trainer.node_rank}" / own.name)
+        if trainer.local_rank == 0:
+            with warns_on_error(f"{saver.best_model_path} cannot be written"):
+                WholeFiles().save_checkpoint(separated(checkpoint), saver.best_model_path)
+    strategy.barrier()
 
 
 def _read(own_path: str) -> dict[str, Any]:
