@@ -20,7 +20,7 @@ from lightning_dopt.compress.base import Codec
 from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.corrections.base import Correction
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.outer import FromOptimizer, Outer
+from lightning_dopt.outer import FromOptimizer, Outer, Pooled
 from lightning_dopt.outer.shaping import Message, Sender, Shaping
 from lightning_dopt.sync import checks, two_levels
 from lightning_dopt.sync.apply import Apply, Blocking
@@ -217,6 +217,7 @@ class Plan(Part):
         checks.check_last_round(self)
         self.fit_link = check_flag("Plan", "fit_link", fit_link)
         checks.check_fit_link(self)
+        checks.check_pooled(self)
         if self.has_one_sender and (self.within == 1 or not all(s.topology.one_sender for s in self.syncs[1:])):
             raise RefusalError("Hierarchical(one_sender=True): needs equal ranks; use within= or Plan.across_machines")
         self._as_corrected()._check_corrections()
@@ -245,6 +246,11 @@ class Plan(Part):
         """
         compare = self.compare_every if compare_every is None else compare_every
         return self._with(checksum=checksum, on_nonfinite=on_nonfinite, compare_every=compare)
+
+    @property
+    def pools(self) -> bool:
+        """Whether its rounds send gradients in place of changes; see :class:`~lightning_dopt.outer.Pooled`."""
+        return any(isinstance(sync.outer, Pooled) for sync in self.syncs)
 
     def with_options(
         self,

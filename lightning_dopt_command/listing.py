@@ -21,6 +21,7 @@ HELP = """usage: dopt list [GROUP | NAME | --all]
 
 FIRST = {
     "slow_link": "the first choice behind a slow link: local steps, then messages in four bits",
+    "pooled": "behind a slow link, if each machine has classes of its own",
     "planned": "measures links and steps, and chooses the method",
     "diloco": "DiLoCo as published: many local steps, then an outer step",
     "compressed_ddp": "DDP with compressed gradients, for a network that is nearly fast enough",

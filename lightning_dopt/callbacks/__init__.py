@@ -4,6 +4,7 @@ from lightning_dopt.callbacks.adaptive_batch import AdaptiveBatch
 from lightning_dopt.callbacks.comm_health import CommHealth
 from lightning_dopt.callbacks.comm_report import CommReport
 from lightning_dopt.callbacks.differential_privacy import DifferentialPrivacy
+from lightning_dopt.callbacks.freeze_batch_norm import FreezeBatchNorm
 from lightning_dopt.callbacks.gradient_report import GradientReport
 from lightning_dopt.callbacks.leakage_audit import LeakageAudit
 from lightning_dopt.callbacks.local_learning import LocalLearning
@@ -27,6 +28,7 @@ __all__ = [
     "Diff2",
     "DifferentialPrivacy",
     "FlowSharpness",
+    "FreezeBatchNorm",
     "GradientReport",
     "LeakageAudit",
     "LocalLearning",

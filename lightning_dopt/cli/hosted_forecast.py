@@ -41,7 +41,7 @@ class HostedForecast:
 
     def simulate(self, plan: Plan) -> str:
         """Describe the run of ``-n`` machines."""
-        if not plan.fit_link:
+        if not plan.fit_link or plan.pools:
             raise BadInputError(
                 "--store host: forecasts `slow_link` with its default rounds; for others, use --store folder"
             )

@@ -19,6 +19,7 @@ from lightning_dopt.engine.checks import ParameterChecks
 from lightning_dopt.engine.distance import sketched_distance
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.excess import warn_of_crossing, warn_of_excess
+from lightning_dopt.engine.gossip_pull import GossipPull
 from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.inner import InnerOptimizers, Shards
 from lightning_dopt.engine.late import check_late
@@ -34,6 +35,7 @@ from lightning_dopt.engine.sync_runner import lanes_of, of_parameters
 from lightning_dopt.engine.traits import ReplicaTraits
 from lightning_dopt.engine.variates.ranks import LaneVariates
 from lightning_dopt.engine.zero_rates import ZeroRates
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatBuffers, FlatTensors, mostly_16_bits
 from lightning_dopt.outer.roles import Role
 from lightning_dopt.plan import Plan, Sync
@@ -135,6 +137,10 @@ class EngineAssembly(EngineState):
 
         # A late rank keeps its message for the next round, and a rank that loses a peer repeats its round.
         may_step = world.leave_out is None and not world.continues
+        if plan.pools and not (may_step and world.links is None):
+            raise RefusalError(
+                "pooled: fixed ranks must all take each round; remove leave_out, patience and on_lost_peer, or use `dopt host`"
+            )
         suits_16_bits = suits_large_models(self.began)
         self.traits = ReplicaTraits(plan, self.inner, self._roles, suits_16_bits, self.first_edition, may_step)
         fits_link = plan.fit_link and self._may_fit_link
@@ -180,11 +186,20 @@ class EngineAssembly(EngineState):
             lane.sender = self.traits.sender(lane.sync)
             lane.equal_in_site = equal_in_site(plan, lane.sync)
         self._connect_variates()
+        self._watch_pulls()
         self.fitter = None
         if fits_link:
             self.fitter = self.fitter_class(builder, self.masked)
         self.zero_rates = ZeroRates(self.parameters, self.traits, self.runners)
         self.flat.hand_back()
+
+    def _watch_pulls(self) -> None:
+        lane = max(lanes_of(self.runners), key=lambda lane: lane.lane.numel, default=None)
+        # Few weights would have a noisy cosine.
+        if lane is None or lane.lane.numel < 256 or lane.sender.inner != "adam":
+            return
+        if self.world.rank == 0 and self.world.size > self.plan.within and GossipPull.suits(self.plan):
+            lane.pulls = GossipPull()
 
     def _connect_variates(self) -> None:
         self.variates = None
@@ -250,7 +265,7 @@ class EngineAssembly(EngineState):
         syncs = [sync for sync in self.plan if sync.what.slot != "gradients"]
         if not syncs or self.plan.corrections:
             return False
-        if not all(sync.isotropic and sync.topology.complete for sync in syncs):
+        if not all((sync.isotropic or self.plan.pools) and sync.topology.complete for sync in syncs):
             return False
         if any(sync.apply.at_next_send or sync.when.at_end for sync in syncs):
             return False

@@ -113,6 +113,8 @@ class Engine(EngineOutlook):
         check_int("Engine.skip", "steps", steps, 0)
         if self._begun:
             raise RuntimeError("Engine.skip: a step has begun; call it after after_step()")
+        if steps and self.plan.pools:
+            raise RefusalError("pooled: fixed ranks must all take each step; remove pace, or use `dopt host`")
         if self.corrections:
             raise RefusalError(f"Engine.skip(steps={steps}): corrections count every step, and this plan has some")
         self.schedule.begin_rounds(self.step)

@@ -14,11 +14,13 @@ from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.engine import own_steps
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.flight import Flight
+from lightning_dopt.engine.gossip_pull import GossipPull
 from lightning_dopt.engine.outer_step import OuterStep
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.storage import Storage, parts
 from lightning_dopt.flat import stacks
 from lightning_dopt.flat.slots import Lane
+from lightning_dopt.outer import pooled
 from lightning_dopt.outer.bounded import Peaks
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Sync
@@ -50,6 +52,7 @@ class LaneRunner:
     equal_in_site = False
     """Whether the ranks of a site have equal changes, because they average their gradients in every step."""
     variates: LaneVariates | None = None
+    pulls: GossipPull | None = None
     treated: Tensor | None = None
     """The part of the unsent change that own outer steps have made; see :func:`~.own_steps.take`."""
     treated_at = 0
@@ -199,6 +202,8 @@ class LaneRunner:
         self.treated = None
         self.treated_at = step
         message = self._form_message(buffers)
+        if self.pulls is not None:
+            self.pulls.before_send(message, step)
         if self.sync.shapes_changes:
             with phase("shape"):
                 self._shape(message)
@@ -239,6 +244,11 @@ class LaneRunner:
                 message.copy_(live)
             if self.pull != 1.0 and self.anchor is not None:
                 message.add_(self._on_device(self.anchor), alpha=self.pull - 1.0)
+            return message
+        if self.sender.gradients is not None:
+            pooled.prepare(
+                self.optimizer, self.sender.gradients.send(self.lane.fields, message, self.sync.when.period or 1)
+            )
             return message
         if self.overwritten:
             return message.zero_()
@@ -323,6 +333,8 @@ class LaneRunner:
             flight = self.flights.pop(0)
             result = yield from flight.finish()
             self._correct_result(result, flight)
+            if self.pulls is not None:
+                self.pulls.received(result)
             if self.variates is not None:
                 yield from self.variates.received(flight.own, result, self.sync.when.period or 1)
 
@@ -548,6 +560,8 @@ class LaneRunner:
         self.treated = None
         if self.variates is not None:
             self.variates.clear()
+        if self.sender.gradients is not None:
+            self.sender.gradients.clear(field.name for field in self.lane.fields)
         if self.anchor is not None:
             self.anchor.copy_(self.lane.live)
         if self.outer is not None:
@@ -570,6 +584,8 @@ class LaneRunner:
             state["optimizer"] = self.optimizer.state_dict()
         if self.overwritten:
             state["holds"] = True
+        if self.sender.gradients is not None:
+            state["gradients"] = self.sender.gradients.state_of(field.name for field in self.lane.fields)
         if self.sender.may_step:
             state |= {"treated": self.treated, "treated_at": self.treated_at, "peaks": dict(self.peaks)}
         if self.variates is not None:
@@ -593,6 +609,8 @@ class LaneRunner:
             self.treated = state["treated"].to(self.anchor.device, copy=True)
         if self.variates is not None and "variates" in state:
             self.variates.load_state_dict(state["variates"])
+        if self.sender.gradients is not None:
+            self.sender.gradients.load(state["gradients"], self.lane.live.device)
         self.late = state.get("late")
         if self.late is not None:
             self.late = self.late.to(self.lane.live.device, copy=True)

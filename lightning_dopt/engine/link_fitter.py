@@ -186,7 +186,7 @@ class LinkFitter:
         # A time is zero if a rank had no message in the interval, or has just resumed.
         if times.travel > 0.0 and times.step > 0.0:
             hops = max(lane.channel.slow_hops for runner in self.runners for lane in runner.lanes)
-            self.ladder.observe(times, hops, keep_zeros=bool(has_masks))
+            self.ladder.observe(times, hops, keep_zeros=bool(has_masks) or self.builder.plan.pools)
 
     def close(self) -> None:
         """Stop timing messages."""

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 
 from torch import Tensor
+from torch.optim import Optimizer
 
 from lightning_dopt.engine import own_steps
-from lightning_dopt.engine.inner import InnerOptimizers
+from lightning_dopt.engine.inner import InnerOptimizers, before_update
 from lightning_dopt.engine.masked_gradients import MaskedGradients
 from lightning_dopt.engine.spreading import may_spread
 from lightning_dopt.engine.variates.replica import ControlVariates
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import mostly_16_bits
-from lightning_dopt.outer import BoundedNesterov
+from lightning_dopt.outer import BoundedNesterov, Pooled
+from lightning_dopt.outer.gradient_sums import GradientSums
+from lightning_dopt.outer.inner import innermost
 from lightning_dopt.outer.roles import Role
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan, Sync
@@ -55,9 +60,29 @@ class ReplicaTraits:
         # Own steps are taken when another fragment leaves.
         self.may_step = may_step and own_steps.suit(plan) and len(self._of_parameters) > 1
         found = Sender.of(inner.parameters, inner.optimizers, roles)
+        rule = next((sync.outer for sync in plan if isinstance(sync.outer, Pooled)), None)
+        self.gradients = None if rule is None else GradientSums(rule, found.roles)
+        self._hooks = ExitStack()
+        self.follow(inner.parameters, inner.optimizers)
         self._found = found._replace(
-            without_rate=self.without_rate, first_edition=first_edition, may_step=self.may_step
+            without_rate=self.without_rate,
+            first_edition=first_edition,
+            may_step=self.may_step,
+            gradients=self.gradients,
         )
+
+    def follow(self, parameters: Mapping[str, Tensor], optimizers: Sequence[Optimizer]) -> None:
+        """In pooled rounds, take the gradients of these parameters from these optimizers until :meth:`close`."""
+        if self.gradients is None:
+            return
+        if not (optimizers or all(parameter.is_meta for parameter in parameters.values())):
+            raise RefusalError("pooled: takes the gradients from the optimizer; give Engine(optimizers=[...])")
+        self._hooks.close()
+        stepping = innermost(optimizers, parameters.values())
+        self.gradients.follow(parameters, stepping)
+        for optimizer in stepping:
+            self._hooks.enter_context(before_update(optimizer, self.gradients.take))
+            self._hooks.enter_context(optimizer.register_step_post_hook(self.gradients.give_back))
 
     def control_variates(self, obstacle: str = "") -> ControlVariates | None:
         """Create the control variates of this replica, if it may need any; see :meth:`ControlVariates.of`."""
@@ -103,11 +128,14 @@ class ReplicaTraits:
         """Follow masks and learning rates after an update of the optimizer; see :meth:`MaskedGradients.stepped`."""
         if self.masks is not None and self.masks.watches:
             self.masks.stepped()
+        if self.gradients is not None:
+            self.gradients.stepped()
         if self.without_rate:
             self.without_rate &= self.inner.without_rate()
 
     def close(self) -> None:
         """Remove all hooks."""
+        self._hooks.close()
         if self.masks is not None:
             self.masks.close()
 

@@ -14,6 +14,7 @@ from lightning_dopt.outer.optimizers import (
     Nesterov,
     Outer,
 )
+from lightning_dopt.outer.pooled import Pooled
 from lightning_dopt.outer.ramp import ScaledNesterov
 from lightning_dopt.outer.roles import roles_of
 
@@ -32,6 +33,7 @@ __all__ = [
     "LateMomentum",
     "Nesterov",
     "Outer",
+    "Pooled",
     "ScaledNesterov",
     "roles_of",
 ]

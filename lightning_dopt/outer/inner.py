@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 Inner = Literal["sgd", "adam", "muon"]
@@ -60,3 +61,19 @@ def wrapped(optimizer: Optimizer) -> list[Optimizer]:
         else:
             held.append(value)
     return [value for value in held if isinstance(value, Optimizer) and value is not optimizer]
+
+
+def innermost(optimizers: Sequence[Optimizer], parameters: Iterable[Tensor]) -> list[Optimizer]:
+    """Return the optimizers that step some parameters. A wrapper may have yet to unscale the gradients, or make them private."""
+    wanted = set(map(id, parameters))
+
+    def below(optimizer: Optimizer) -> Iterator[Optimizer]:
+        held = [
+            each for each in wrapped(optimizer) if any(wanted & set(map(id, g["params"])) for g in each.param_groups)
+        ]
+        if not held:
+            yield optimizer
+        for each in held:
+            yield from below(each)
+
+    return list({id(inner): inner for optimizer in optimizers for inner in below(optimizer)}.values())

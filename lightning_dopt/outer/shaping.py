@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Size, Tensor
 from torch.optim import Optimizer
@@ -11,6 +11,9 @@ from torch.optim import Optimizer
 from lightning_dopt.outer.inner import Inner, inner_kind
 from lightning_dopt.outer.newton_schulz import make_isotropic
 from lightning_dopt.outer.roles import Role
+
+if TYPE_CHECKING:
+    from lightning_dopt.outer.gradient_sums import GradientSums
 
 
 def is_vocabulary(shape: Size) -> bool:
@@ -34,6 +37,8 @@ class Sender(NamedTuple):
     """Whether the run began when ``BoundedNesterov`` had no own steps, control variates or gain for adapters."""
     may_step: bool = False
     """Whether its runtime lets it take outer steps of its own between two messages."""
+    gradients: GradientSums | None = None
+    """What it sends in place of changes, in pooled rounds."""
 
     @classmethod
     def of(

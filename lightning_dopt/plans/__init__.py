@@ -41,6 +41,7 @@ from lightning_dopt.plans.momentum_correction import dgc, gmf
 from lightning_dopt.plans.muloco import muloco
 from lightning_dopt.plans.noloco import noloco
 from lightning_dopt.plans.one_bit_adam import one_bit_adam
+from lightning_dopt.plans.pooled import pooled
 from lightning_dopt.plans.powersgd import powersgd
 from lightning_dopt.plans.proxy_prox import proxy_prox
 from lightning_dopt.plans.qsr import qsr
@@ -58,6 +59,7 @@ from lightning_dopt.plans.weighted_gossip import weighted_gossip
 
 __all__ = [  # noqa: RUF022  (by family, see FAMILIES)
     "slow_link",
+    "pooled",
     "diloco",
     "lo_fi",
     "local_sgd",

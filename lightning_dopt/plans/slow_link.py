@@ -7,13 +7,14 @@ from typing import Any, Literal
 from lightning_dopt._earlier.options import of_slow_link
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.hints import OrName
+from lightning_dopt.compress import ErrorFeedback, Sign
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.outer import BoundedNesterov, Outer, ScaledNesterov
+from lightning_dopt.outer import BoundedNesterov, Outer, Pooled, ScaledNesterov
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.plans.streaming_diloco import outer_optimizer
-from lightning_dopt.sync.apply import Apply, Blocking, Delay, Lerp, Merge, Rebase
+from lightning_dopt.sync.apply import Apply, Blocking, Delay, Lerp, Merge, Rebase, Replace
 from lightning_dopt.sync.ladder import BITS, codec_of
 from lightning_dopt.sync.schedules import Every
 from lightning_dopt.sync.what import Fragment
@@ -85,7 +86,10 @@ def slow_link(
         raise RefusalError(f"slow_link(outer={outer!r}): give it without outer_lr and outer_momentum")
 
     rule: Outer | None = outer or BoundedNesterov()
-    merge: Merge = Rebase()
+    pools = isinstance(rule, Pooled)
+    if pools and bits == 1:  # the gradients of neighboring tensors differ too much for one scale
+        codec = ErrorFeedback(Sign(512, layerwise=True), decay=0.5)
+    merge: Merge = Replace() if pools else Rebase()
     apply: Apply = Blocking()
     if streaming is not None:
         rule = outer_optimizer("slow_link", *streaming)
@@ -104,7 +108,7 @@ def slow_link(
             codec=codec,
             outer=rule,
             apply=apply,
-            isotropic=streaming is None,
+            isotropic=streaming is None and not pools,
         )
         syncs.append(sync)
     return Plan(syncs, fit_link=not fixed and streaming is None).across_machines(within)

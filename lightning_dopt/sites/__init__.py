@@ -53,7 +53,7 @@ what a run has      ``rules`` (by its format), ``features/`` (calendar, untraine
 joining             ``joining`` (checks, and a number), ``agreement`` (on the model), ``start``, ``shortcuts``
 a round             ``rounds``, ``sender``, ``closer``, ``offers``, ``results``, ``history``, ``standing``
 the round leader    ``closing`` (when, and with which weights), ``data_sets``, ``screening``, ``proposal``, ``fitting``
-tensors             ``layout``, ``fragments``, ``anchors``, ``trees`` (as bytes), ``pretrained``
+tensors             ``layout``, ``fragments``, ``anchors``, ``trees`` (as bytes), ``pretrained``, ``pooling``
 a changing set      ``freezing``, ``added``, ``unmoved``; ``states`` for tensors without anchors
 speed               ``pace``, ``heartbeats``, ``placement`` (of the state), ``forecast``
 many sites          ``averaging``, ``remainders``, ``traffic`` (in closed form), ``capacity``

@@ -101,7 +101,11 @@ class Alone:
         # No other site can confirm written weights now.
         if self.usual is None or change.written:
             return 0.0
-        norms = [norm_of(self.anchors[f].values - values) for f, values in live.items() if not f.buffers]
+        norms = [
+            norm_of(values if f.pools else self.anchors[f].values - values)
+            for f, values in live.items()
+            if not f.buffers
+        ]
         change = with_sizes(replace(change, norm=math.hypot(*norms)), self.anchors, live)
         screen = Screen(self.usual, live, self.layout.rounds_per_period)
         excess = screen.excess(change)

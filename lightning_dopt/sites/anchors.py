@@ -124,7 +124,7 @@ class Anchor:
         anchor = self.values[piece.start : piece.stop]
         if self.fragment.buffers:
             return own.where(anchor.isfinite(), 0.0)
-        if written:
+        if written or self.fragment.pools:  # then the caller has read the gradients instead
             return own
         return anchor - own
 
@@ -281,7 +281,7 @@ class Anchor:
         self, direction: Tensor, is_tail: bool, replicas: int, without_momentum: Collection[str], has_variates: bool
     ) -> None:
         outer = self.fragment.sync.outer
-        if outer is None or self.optimizer is None or is_tail:
+        if outer is None or self.optimizer is None or (is_tail and not self.fragment.pools):
             self.values.sub_(direction)
             return
         for view, field in zip(self._views, self.fragment.fields, strict=True):

@@ -10,14 +10,17 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
+from lightning_dopt.outer.pooled import long_rounds_warning
 from lightning_dopt.sync import payoff
 from lightning_dopt.sync.ladder import FRAGMENTS
 from lightning_dopt_command.store import verdicts
-from lightning_dopt_command.store.client import now
+from lightning_dopt_command.store.client import Client, now
 from lightning_dopt_command.store.log import Offer, Record
 from lightning_dopt_command.store.verdicts import Verdict
+from lightning_dopt_command.units import as_bytes
 
 from . import traffic
+from .fitting import SHORT_RUN
 from .pace import Pace
 from .shortcuts import DOWNLOAD
 from .traffic import Lines, RunForecast
@@ -37,6 +40,7 @@ class PayoffNotice:
 
     def __init__(self, pace: Pace) -> None:
         self._warn = pace.client.warn
+        self._pools = pace.member.layout.plan.pools
         self._in_a_row = 0
 
     def on_applied(self, record: Record) -> None:
@@ -47,12 +51,40 @@ class PayoffNotice:
         if self._in_a_row >= RECORDS or setting is None or setting.stretched or not any(samples):
             return
         line = payoff.warning(sum(samples) / max(samples), FRAGMENTS * setting.interval)
+        if self._pools:
+            line = long_rounds_warning(FRAGMENTS * setting.interval)
         if line is None:
             self._in_a_row = 0
             return
         self._in_a_row += 1
         if self._in_a_row == RECORDS:
             self._warn(f"step {record.reached}: {line}")
+
+
+class BillNotice:
+    """Says once what a day at a bucket takes, from the two minutes after its records have been spaced."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._due = now() + SHORT_RUN + 60 if client.store.bills and not client.store.pushes else math.inf
+        self._before: tuple[float, int, int] | None = None
+
+    def on_applied(self) -> None:
+        """Look at the counts after a round."""
+        if now() < self._due:
+            return
+        counts = self._client.traffic
+        present = now(), counts.reads + counts.writes, counts.received
+        if self._before is None:
+            self._before = present
+            self._due = now() + 120
+            return
+        self._due = math.inf
+        seconds, requests, nbytes = (new - old for new, old in zip(present, self._before, strict=True))
+        days = seconds / 86_400
+        self._client.say(
+            f"in a day, it makes about {requests / days:,.0f} requests, and downloads {as_bytes(nbytes / days)}"
+        )
 
 
 class LineNotice:
@@ -89,7 +121,9 @@ class LineNotice:
                 self._named.add(machine.name)
                 member.client.warn(f"step {record.reached}: {estimate.harm(machine, helpful)}")
         slows = member.options.name in self._named
-        if member.client.store.pushes and (slows or member.number == min(guest.number for guest in estimate.guests)):
+        is_first = member.number == min(guest.number for guest in estimate.guests)
+        # A line that is not full shows no more than it did at first.
+        if member.client.store.pushes and (slows or (is_first and (estimate.is_full or self._told is None))):
             self._tell_host(estimate.verdict(slows))
 
     def _machines(self, record: Record) -> list[Offer]:

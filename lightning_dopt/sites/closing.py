@@ -149,8 +149,8 @@ def outsized(norms: Sequence[float], steps: Sequence[int]) -> list[bool]:
     return [0 < limits[count] < norm for norm, count in pairs]
 
 
-def weighed(offers: Iterable[Offer], step: int, period: int) -> tuple[Offer, ...]:
-    """Return offers as the record of a round lists them: in order, each with a weight or a problem."""
+def weighed(offers: Iterable[Offer], step: int, period: int, by_majority: bool = True) -> tuple[Offer, ...]:
+    """Return offers as a record lists them: in order, each with a weight or a problem. ``by_majority``: see :func:`outsized`."""
     ordered = sorted(offers, key=lambda offer: (offer.number, offer.step, offer.site))
     problems: dict[OfferKey, str] = {}
 
@@ -159,7 +159,9 @@ def weighed(offers: Iterable[Offer], step: int, period: int) -> tuple[Offer, ...
 
     problems |= _second_offers(remaining())
     problems |= _outvoted_offers(remaining(), step)
-    problems |= _outsized_offers(remaining(), period)
+    if by_majority:
+        for group in data_sets.by_data(remaining()):
+            problems |= _outsized_offers(group, period)
     weights = _weights(remaining(), step)
     # The record has one parent and one fingerprint for all its offers.
     return tuple(

@@ -9,6 +9,7 @@ Source: Wang et al., "Tackling the Objective Inconsistency Problem in Heterogene
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from lightning_dopt_command.store.log import Offer, OfferKey, Record
@@ -76,10 +77,15 @@ class DataSetNotice:
 
     Args:
         say: Called with a line.
+        warn: The same for a warning.
     """
 
-    def __init__(self, say: Callable[[str], None]) -> None:
+    def __init__(self, say: Callable[[str], None], warn: Callable[[str], None]) -> None:
         self._say = say
+        self._warn = warn
+        self._records = 0
+        self._counted: Counter[str] = Counter()
+        self._holders: dict[str, str] = {}
         self._said = self._shares = ""
         self._same_shares = 0
         self._waits = 0
@@ -87,6 +93,7 @@ class DataSetNotice:
     def on_applied(self, record: Record) -> None:
         """Take the next record."""
         self._tell_shares(record)
+        self._tell_absent(record)
         if self._waits >= LASTING:
             return
         slow = waits_for(record)
@@ -96,6 +103,14 @@ class DataSetNotice:
                 f"the run waits for machine {slow.name}, which has data of its own: others take at most {LEAD:g} steps during "
                 "one of its steps, so that those data keep their weight; a smaller batch there shortens the wait"
             )
+
+    def _tell_absent(self, record: Record) -> None:
+        self._records += bool(record.counted)
+        self._counted.update({offer.data for offer in record.counted})
+        self._holders |= {offer.name: offer.data for offer in record.offers if offer.data}
+        absent = [name for name, data in self._holders.items() if 2 * self._counted[data] < self._records]
+        if record.last and absent and self._records > LASTING:
+            self._warn(f"most rounds lacked the data of {', '.join(absent)}, so the model may not have learned them")
 
     def _tell_shares(self, record: Record) -> None:
         groups = by_data(record.counted)

@@ -72,7 +72,9 @@ def forecast_sites(
     """
     check_plan(plan)
     if plan.fit_link and step_seconds:
-        rung = traffic.forecast(link, sites, sum(map(math.prod, shapes.values())), step_seconds).rung
+        rung = traffic.forecast(
+            link, sites, sum(map(math.prod, shapes.values())), step_seconds, signs=not plan.pools
+        ).rung
         interval = fitting.spaced(rung.interval, step_seconds, steps) if bills else rung.interval
         plan = slow_link(FRAGMENTS * interval, fragments=FRAGMENTS, overlap=rung.overlap, bits=rung.bits)
     return forecast_layout(Layout(plan, shapes), sites, steps, link, step_seconds)

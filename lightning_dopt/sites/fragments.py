@@ -20,6 +20,7 @@ from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.packing import Packing
 from lightning_dopt.engine import staging
 from lightning_dopt.flat.slots import Field, copy_each, middle
+from lightning_dopt.outer import Pooled
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Sync
 from lightning_dopt.sync.ladder import codec_of
@@ -184,6 +185,11 @@ class FlatFragment:
         self._model_dtype = dtype
         if wide and self._moments:
             self.dtype = torch.float64
+
+    @property
+    def pools(self) -> bool:
+        """Whether its messages are gradients."""
+        return isinstance(self.sync.outer, Pooled)
 
     @property
     def without_momentum(self) -> list[str]:

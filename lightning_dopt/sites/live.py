@@ -17,6 +17,7 @@ from lightning_dopt.engine import own_steps, staging
 from lightning_dopt.flat import stacks
 from lightning_dopt.flat.slots import add_each
 from lightning_dopt.outer.bounded import Peaks
+from lightning_dopt.outer.pooled import TensorStep
 from lightning_dopt.sync.apply import Rebase, Replace
 
 from .anchors import Anchor
@@ -148,6 +149,13 @@ class Live:
             return fragment.flatten(await self.weights.read(fragment.names))
         return await self.weights.use(fragment.names, partial(fragment.flatten, device=device), changes=False)
 
+    async def take_gradients(self, fragment: FlatFragment, values: Tensor, period: int) -> list[TensorStep]:
+        """In pooled rounds, overwrite ``values`` with the mean gradients, and return the settings of their step."""
+        gradients = fragment.sender.gradients
+        if gradients is None or fragment.buffers:
+            return []
+        return await self.weights.use([], lambda _: gradients.send(fragment.fields, values, period), changes=False)
+
     async def write(self, fragment: FlatFragment, values: Tensor) -> None:
         """Overwrite the values of a fragment."""
         await self.weights.write(fragment.tensors(values))
@@ -195,6 +203,8 @@ class Live:
 
     def _keep(self, fragment: FlatFragment, share: float) -> None:
         work = self.work[fragment]
+        if fragment.sender.gradients is not None and not share:
+            fragment.sender.gradients.clear(fragment.names)
         self.lost += (1 - share) * work.samples / len(self.work)
         self.work[fragment] = FragmentWork(share * work.samples, math.ceil(share * work.steps))
 
@@ -218,7 +228,10 @@ class Live:
         if work.treated is not None:
             work = replace(work, treated=work.treated.to("cpu", copy=copies))
         peaks = {name: self.peaks[name].cpu() for name in fragment.names if name in self.peaks}
-        return {"live": live or None, "residuals": residuals, "peaks": peaks, **vars(work)}
+        state = {"live": live or None, "residuals": residuals, "peaks": peaks, **vars(work)}
+        if (gradients := fragment.sender.gradients) is not None:
+            state["gradients"] = await self.weights.use([], lambda _: gradients.state_of(fragment.names), changes=False)
+        return state
 
     async def load(self, anchor: Anchor, saved: Mapping[str, Any]) -> None:
         """Continue a fragment from the result of :meth:`state_of`."""
@@ -227,6 +240,8 @@ class Live:
         if saved.get("treated") is not None:
             self.work[fragment].treated = saved["treated"].to("cpu", copy=True)
             self.work[fragment].treated_steps = saved["treated_steps"]
+        if fragment.sender.gradients is not None:
+            fragment.sender.gradients.load(saved["gradients"], fragment.device)
         self.peaks |= saved.get("peaks", {})
         for name, residual in anchor.residuals.items():
             residual.copy_(saved["residuals"][name])

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from lightning_dopt.outer import pooled
 from lightning_dopt_command.store import log
 from lightning_dopt_command.store.log import Offer
 
@@ -373,6 +374,10 @@ class Offline(Mode):
         # The run may have added fragments meanwhile.
         fragments = filter(model.anchors.__contains__, model.round.fragments)
         live = {fragment: await self.live.read(fragment) for fragment in fragments}
+        for fragment, values in live.items():
+            if fragment.pools and not work.written:
+                steps = await self.live.take_gradients(fragment, values, model.round.period)
+                pooled.prepare(model.anchors[fragment].optimizer, steps)
         if not all(model.anchors[fragment].is_finite(values, work.written) for fragment, values in live.items()):
             self.client.warn(f"step {step}: its change is left out: not finite")
             return False

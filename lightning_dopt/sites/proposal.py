@@ -45,10 +45,12 @@ class Proposal:
         late = [offer for offer in offers if offer.step != self.step and (offer.samples or offer.problem)]
         # A site that has returned from further ahead brings the steps that it took during its upload.
         most_steps = max(self.round.period, self.step - self.round.earlier)
-        self.listed = closing.weighed([*self.on_time, *late], self.step, most_steps)
+        # In fitted rounds, healthy changes differ too much in age and length for that, and the screen guards the model.
+        by_majority = not ((self.layout.fitted or self.layout.plan.pools) and member.rules.screens_changes)
+        self.listed = closing.weighed([*self.on_time, *late], self.step, most_steps, by_majority)
         # A run ends with the plain mean.
         is_tail = all(offer.reached < self.step for offer in self.on_time)
-        if self.layout.fitted and not is_tail:
+        if self.layout.fitted and not (is_tail or self.layout.plan.pools):
             self.listed = closing.stretched(self.listed)
         self.counted = [offer for offer in self.listed if offer.weight]
         self.counted_on_time = [offer for offer in self.counted if offer.step == self.step]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Mapping
+from itertools import islice
 from statistics import median
 from typing import IO
 
@@ -12,12 +13,13 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.profiling import phase
+from lightning_dopt.outer import pooled
 from lightning_dopt.sync.ladder import FRAGMENTS
 from lightning_dopt_command.store import log
 from lightning_dopt_command.store.client import DamagedError, each
 from lightning_dopt_command.store.log import Offer, Record, at, read_record
 
-from . import added, anchors, closing, remainders, snapshots, trees
+from . import added, anchors, closing, pooling, remainders, snapshots, trees
 from .closing import Timing
 from .fragments import LARGEST, FlatFragment, StoredPiece
 from .joining import WaitReminder
@@ -113,7 +115,11 @@ class Result:
         record = self.record
         still = added.names_at(record.still, self.round.fragments)
 
+        steps = pooling.steps_in(record)
+
         def step(fragment: FlatFragment) -> None:
+            if fragment.pools:
+                pooled.prepare(shared[fragment].optimizer, islice(steps, len(fragment.fields)))
             with added.holding_still(shared[fragment], still):
                 shared[fragment].step(
                     self.directions.pop(fragment),
@@ -288,7 +294,8 @@ class Result:
         await each(read, range(len(counted)), min(2 * DOWNLOADS, len(counted)))
         if await self._read_if_over(piece):
             return
-        problems |= dict.fromkeys(self._outsized(piece, norms), log.OUTSIZED)
+        if not piece.fragment.pools:  # gradients are spread far less evenly than changes
+            problems |= dict.fromkeys(self._outsized(piece, norms), log.OUTSIZED)
         good = [(counted[index], messages[index]) for index in sorted(messages) if index not in problems]
         left_out = {counted[index].site: problems[index] for index in sorted(problems)}
         content = await asyncio.to_thread(self._encode_mean, piece, good, left_out)

@@ -138,7 +138,7 @@ class Reunion:
         alone = self.alone
         steps = alone.step - alone.apart.step
         run_steps = head.reached - alone.apart.step
-        if 2 * run_steps < steps or head.usual is None:
+        if 2 * run_steps < steps or head.usual is None or self.member.layout.plan.pools:
             return False
         own = {fragment: alone.anchors[fragment] for fragment in self._common()}
         if alone.is_written:

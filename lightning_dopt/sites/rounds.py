@@ -10,7 +10,7 @@ import math
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 
 from torch import Tensor
 
@@ -18,8 +18,9 @@ from lightning_dopt.sync.apply import Lerp
 from lightning_dopt.sync.ladder import BITS, Rung
 from lightning_dopt_command.store.log import Offer, Record
 
+from . import pooling
 from .anchors import fingerprint
-from .capacity import LineNotice, PayoffNotice
+from .capacity import BillNotice, LineNotice, PayoffNotice
 from .data_sets import DataSetNotice
 from .features.base import SiteFeature
 from .fragments import FlatFragment
@@ -85,8 +86,9 @@ class StoreRounds:
         self.pending: deque[PendingRound] = deque()
         """Oldest first. Only a slow site has several."""
         self._payoff = PayoffNotice(pace)
+        self._bill = BillNotice(self.client)
         self._lines = LineNotice(pace)
-        self._data_sets = DataSetNotice(self.client.say)
+        self._data_sets = DataSetNotice(self.client.say, self.client.warn)
         self._announced_rung: Rung | None = None
 
     @property
@@ -149,6 +151,9 @@ class StoreRounds:
         offer = self._offer(due, work, anchor_values)
         sent = {fragment: flat for fragment, flat in values.items() if fragment.merge.needs_sent}
         offer = replace(offer, still=self.freezing.still(values, self.history.anchors))
+        if self.layout.plan.pools and not work.written:
+            steps = [await self.live.take_gradients(fragment, flat, due.period) for fragment, flat in values.items()]
+            offer = pooling.with_steps(offer, chain(*steps))
         if not self.ended:
             await self.freezing.follow_run()
             offer = replace(offer, adds=self.freezing.can_add(may_wait=not self.pending))
@@ -195,7 +200,7 @@ class StoreRounds:
         offer = self.member.with_data(offer)
         if not self.layout.fitted:
             return offer
-        masked = bool(due.fragments[0].sender.masked) or self.layout.sparse_changes
+        masked = bool(due.fragments[0].sender.masked) or self.layout.sparse_changes or self.layout.plan.pools
         offer = self.pace.with_times(offer)
         is_slow = self.member.is_large and offer.transfer * max(BITS) * self.layout.rounds_per_period > LONGEST_TAIL
         # No later round would make up for what signs leave out of the last change.
@@ -274,6 +279,7 @@ class StoreRounds:
         self._announce_rung()
         self._payoff.on_applied(record)
         self._data_sets.on_applied(record)
+        self._bill.on_applied()
 
     def reset_features(self) -> None:
         """Call :meth:`SiteFeature.reset`."""

@@ -7,7 +7,7 @@ gradually, and whatever the script does on all machines shows in the other offer
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from statistics import median_low
 
@@ -17,6 +17,8 @@ from .fragments import FlatFragment
 
 LIMIT = 10.0
 """Largest size of a change, as a multiple of the usual one."""
+GRADIENT_LIMIT = 1000.0
+"""The same for pooled gradients. Data that are not learned yet have large ones, and the step does not grow with them."""
 LEEWAY = 3.0
 """Factor by which healthy machines differ."""
 YOUNG = 2
@@ -40,10 +42,12 @@ class Screen:
         rounds_per_period: Rounds in which all fragments are sent once.
     """
 
-    def __init__(self, usual: Usual | None, fragments: Iterable[FlatFragment], rounds_per_period: int) -> None:
+    def __init__(self, usual: Usual | None, fragments: Collection[FlatFragment], rounds_per_period: int) -> None:
         self.usual = usual or Usual()
         self._numel = max(sum(fragment.numel for fragment in fragments if not fragment.buffers), 1)
         self._period = rounds_per_period
+        self._pools = any(fragment.pools for fragment in fragments)
+        self._limit = GRADIENT_LIMIT if self._pools else LIMIT
 
     def checked(self, offers: Sequence[Offer], step: int) -> list[Offer]:
         """Return the offers for the round of a step, with a problem and an excess in those that are far too large."""
@@ -67,7 +71,7 @@ class Screen:
         if not sizes:
             return self._excess_without_witness(offer)
         ratio = self._size(offer) / max(median_low(sizes), self.usual.size / LEEWAY)
-        limit = LEEWAY * LIMIT if self._is_young(offer) else LIMIT
+        limit = LEEWAY * self._limit if self._is_young(offer) else self._limit
         if ratio > limit and offer.norm > HARMLESS * offer.scale:
             return ratio
         return 0.0
@@ -76,7 +80,7 @@ class Screen:
         if self._is_young(offer) or self._is_believed(offer) or offer.norm <= 10 * HARMLESS * offer.scale:
             return 0.0
         ratio = self._size(offer) / self.usual.size
-        return ratio if ratio > LIMIT else 0.0
+        return ratio if ratio > self._limit else 0.0
 
     def _excess_of_weights(self, offer: Offer, witnesses: Sequence[Offer]) -> float:
         """Judge written weights. A script may initialize its model from data, so only later ones are compared."""
@@ -107,6 +111,8 @@ class Screen:
         return replace(usual, machines=sorted(machines.union(usual.machines))[:2])
 
     def _size(self, offer: Offer) -> float:
+        if self._pools:
+            return offer.norm / math.sqrt(self._numel)
         # Noise adds up with the square root of the steps, and progress in proportion.
         return offer.norm / math.sqrt(self._numel) / math.pow(max(offer.steps, 1), 0.75)
 

@@ -104,6 +104,7 @@ def forecast(
     step_seconds: float,
     work: float | None = None,
     small_bytes: float = IN_MEMORY,
+    signs: bool = True,
 ) -> RunForecast:
     """Forecast a run. Encoding takes no time.
 
@@ -114,11 +115,13 @@ def forecast(
         step_seconds: Of the fastest machine.
         work: The speed of all machines, in units of the fastest; ``None`` means that they are equal.
         small_bytes: See :attr:`Member.small_bytes`.
+        signs: Whether messages may have one bit.
     """
     quarters = {bits: of_quarter(lines, machines, weights, bits, small_bytes) for bits in BITS}
     times = IntervalTimes(0.0, step_seconds, 0.0)
-    fitting = (rung for rung in RUNGS if excess(rung, times, margin=_MARGIN, latency=quarters[rung.bits].seconds) <= 0)
-    rung = next(fitting, RUNGS[-1])
+    rungs = [rung for rung in RUNGS if signs or rung.bits > 1]
+    fitting = (rung for rung in rungs if excess(rung, times, margin=_MARGIN, latency=quarters[rung.bits].seconds) <= 0)
+    rung = next(fitting, rungs[-1])
     quarter = quarters[rung.bits]
     with_wait = max(step_seconds, quarter.seconds / rung.interval)
     speedup = payoff.speedup(work or machines, FRAGMENTS * rung.interval) * step_seconds / with_wait

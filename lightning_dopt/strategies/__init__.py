@@ -34,7 +34,7 @@ from lightning_dopt.strategies.sequence_parallel.strategy import SequenceParalle
 from lightning_dopt.strategies.sharded import ShardedStrategy, folders
 from lightning_dopt.strategies.sharded.runtime import ShardCodecs, qsdp, zeropp
 from lightning_dopt.strategies.sites import ShardedSiteStrategy, SiteStrategy, foreign
-from lightning_dopt.strategies.slow_link import SlowLinkStrategy
+from lightning_dopt.strategies.slow_link import PooledStrategy, SlowLinkStrategy
 from lightning_dopt.strategies.zeroth_order import ZerothOrderStrategy
 
 __all__ = [
@@ -60,6 +60,7 @@ __all__ = [
     "OneBitAdamStrategy",
     "PipelineStrategy",
     "PlannedStrategy",
+    "PooledStrategy",
     "ReplicaStrategy",
     "SequenceParallelStrategy",
     "ShardedSiteStrategy",
@@ -92,6 +93,7 @@ class _Entry:
 
 _TABLE = {
     "slow_link": _Entry(SlowLinkStrategy, preset={"within": "auto"}),
+    "pooled": _Entry(PooledStrategy, preset={"within": "auto"}),
     "local_sgd": _Entry(LocalSGDStrategy),
     "diloco": _Entry(DiLoCoStrategy),
     "gossip": _Entry(GossipStrategy, preset={"within": "auto", "order": "auto"}),

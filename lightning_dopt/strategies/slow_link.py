@@ -13,14 +13,15 @@ from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine.placement import Offload
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import TrainerFn, _private, rank_zero_info
-from lightning_dopt.outer import Outer
+from lightning_dopt.outer import Outer, Pooled
 from lightning_dopt.strategies.base import machines
 from lightning_dopt.strategies.base.keywords import (
+    PooledOptions,
     SlowLinkOptions,
 )
 from lightning_dopt.strategies.replica import ReplicaStrategy
 
-_OF_THE_PLAN = ("sync_every", "fragments", "overlap", "bits", "codec", "outer", "outer_lr", "outer_momentum")
+_OF_THE_PLAN = ("sync_every", "fragments", "overlap", "bits", "codec", "lr", "outer", "outer_lr", "outer_momentum")
 _ABSENT = None
 """The default of ``options.pop``. With a literal there, jsonargparse would write the option into every saved configuration."""
 
@@ -60,7 +61,7 @@ class SlowLinkStrategy(ReplicaStrategy):
     See :func:`lightning_dopt.plans.slow_link` for the method and its sources.
     """
 
-    _popped_options = ("outer_lr", "outer_momentum")
+    _popped_options: tuple[str, ...] = ("outer_lr", "outer_momentum")
     _can_be_single = True
 
     @classmethod
@@ -69,11 +70,12 @@ class SlowLinkStrategy(ReplicaStrategy):
         """Create a :class:`SiteStrategy` under ``dopt host`` and ``dopt join``, so that the same script runs there."""
         if not hosting.current().wants_site:
             return None
-        if cls is not SlowLinkStrategy:
+        if cls not in (SlowLinkStrategy, PooledStrategy):
             raise RefusalError(f"{cls.__name__}: derive it from SiteStrategy to train under `dopt host` or `dopt join`")
         options.pop("within", _ABSENT)  # all devices of a machine are one site
+        method = plans.pooled if cls is PooledStrategy else plans.slow_link
         of_plan = {name: options.pop(name) for name in _OF_THE_PLAN if name in options}
-        return hosting.current().site_strategy(cls.__name__, plans.slow_link(*args, **of_plan), options)
+        return hosting.current().site_strategy(cls.__name__, method(*args, **of_plan), options)
 
     def __init__(
         self,
@@ -132,7 +134,66 @@ class SlowLinkStrategy(ReplicaStrategy):
         shares_link = self.num_nodes > 1 and self.num_processes > 1
         if trainer.state.fn == TrainerFn.FITTING and shares_link and self._replicas.within == 1:
             rank_zero_info(
-                f"slow_link: each of a node's {self.num_processes} devices is a replica that sends over the link; "
+                f"{self._name_in_notices}: each of a node's {self.num_processes} devices is a replica that sends over the link; "
                 "within='auto' makes them one replica, which sends less"
             )
         super().setup(trainer)
+
+
+class PooledStrategy(SlowLinkStrategy):
+    """For machines with different classes behind a slow link: one shared step for the gradients of each round.
+
+    .. code-block:: python
+
+        strategy = PooledStrategy(within="auto")  # the same as Trainer(strategy="pooled")
+        trainer = Trainer(devices=1, num_nodes=2, max_steps=1000, strategy=strategy)
+        trainer.fit(module, data)
+
+    It replaces the update of your optimizer, and keeps its learning rate, schedule and weight decay. The rounds are those of
+    :class:`SlowLinkStrategy`, also under ``dopt host`` and ``dopt join``.
+
+    Args:
+        sync_every: Optimizer steps per round, at least 1. ``"adaptive"`` follows the link.
+        lr: The peak learning rate, in the units of Adam. ``None`` takes that of your optimizer, which must be a variant of Adam.
+        fragments: See :class:`SlowLinkStrategy`.
+        overlap: See :class:`SlowLinkStrategy`.
+        bits: Bits per parameter, 4 or 1; ``None`` means 4.
+        codec: Packs what is sent, instead of ``bits``.
+        within: See :class:`SlowLinkStrategy`.
+        offload: Whether the state of rounds is kept in main memory; see :class:`ReplicaStrategy`.
+        **options: Those of :class:`ReplicaStrategy`, except ``plan``.
+
+    See :func:`lightning_dopt.plans.pooled` for the method and its sources.
+    """
+
+    _popped_options = ()
+
+    def __init__(
+        self,
+        sync_every: int | Literal["adaptive"] = "adaptive",
+        *,
+        lr: float | None = None,
+        fragments: int | None = None,
+        overlap: int | None = None,
+        bits: int | None = None,
+        codec: OrName[Codec] | None = None,
+        within: int | Literal["auto"] = 1,
+        offload: Offload = "auto",
+        **options: Unpack[PooledOptions],
+    ) -> None:
+        super().__init__(
+            sync_every,
+            fragments=fragments,
+            overlap=overlap,
+            bits=bits,
+            codec=codec,
+            within=within,
+            outer=Pooled(lr),
+            offload=offload,
+            **options,
+        )
+
+    @property
+    @override
+    def _name_in_notices(self) -> str:
+        return "pooled"

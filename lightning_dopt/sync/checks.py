@@ -68,6 +68,19 @@ def check_fit_link(plan: Plan) -> None:
         )
 
 
+def check_pooled(plan: Plan) -> None:
+    """Refuse :class:`~lightning_dopt.outer.Pooled` outside of the rounds that it was made for."""
+    if not plan.pools:
+        return
+    syncs = [sync for sync in plan if sync.what.slot != "gradients"]
+    alike = all(sync.outer == syncs[0].outer and sync.signal == "delta" and sync.topology.complete for sync in syncs)
+    in_turns = all(sync.when.period and sync.apply.order == "atc" and not sync.apply.at_next_send for sync in syncs)
+    if not (alike and in_turns) or plan.corrections or any(sync.isotropic for sync in syncs):
+        raise RefusalError(
+            "Sync(outer=Pooled()): needs the rounds of plans.pooled(), without further syncs or corrections"
+        )
+
+
 def _divides(sync: Sync) -> bool:
     """Return whether the ranks of a site take the same outer step, element by element."""
     in_sites = sync.topology.complete and (sync.topology.site_size or 1) > 1

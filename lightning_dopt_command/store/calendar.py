@@ -195,6 +195,8 @@ class Calendar:
         forecast = Forecast(((step, calendar.epochs),), calendar._rate())
         if notice is not None:
             forecast = self.forecast.revised(forecast, step, notice)
+        else:  # lost work must not take back the epochs that machines have passed
+            forecast = replace(forecast, points=((step, max(calendar.epochs, self.forecast.epochs_at(self.step))),))
         reasons = [report.ends for report in reports.values() if report.ends]
         calendar = replace(calendar, forecast=forecast, ended=self.ended or min(reasons, default=""))
         return calendar.with_epoch(max(reports.values(), key=lambda report: report.epoch_end, default=LoopReport()))

@@ -71,9 +71,15 @@ class _Scaled:
 
 
 class _AtHost(_Scaled, HostLink):
+    tick = None
+
+    async def _carry(self, way, key, data):
+        await self._passes()
+        await super()._carry(way, key, data)
+
     async def changed(self, seconds):
         """Waking each machine for each object would take most of the time."""
-        await asyncio.sleep(min(seconds, 0.1))
+        await asyncio.sleep(min(seconds, 0.1) if self.tick is None else self.tick)
 
 
 class _AtBucket(_Scaled, VirtualStore):

@@ -28,6 +28,7 @@ from lightning_dopt.engine.placement import state_bytes
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.flat.slots import FlatGradients, Lane
+from lightning_dopt.outer import pooled
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.transport import busiest, may_relay, sums
 
@@ -143,7 +144,7 @@ class SizedLane(LaneRunner):
         return {
             "anchors": _size(self.anchor),
             "own steps": own_steps.DTYPE.itemsize * self.lane.numel if has_own_steps else 0,
-            "outer optimizer": self._outer_state(),
+            "outer optimizer": self._outer_state() + _size(self.anchor) * (self.sender.gradients is not None),
             "codec memory": _size(self.channel.tensors()) + self._neighbor_copies(),
         }
 
@@ -185,6 +186,8 @@ class SizedLane(LaneRunner):
     def _outer_state(self) -> int:
         if self.outer is None:
             return 0
+        if self.sender.gradients is not None:
+            pooled.prepare(self.optimizer, self.sender.gradients.send(self.lane.fields, self.outer.anchor, 1))
         self.outer.step_share(torch.empty_like(self.outer.anchor))
         return sum(_size(dict(state)) for state in self.outer.optimizer.state.values())
 

@@ -10,6 +10,7 @@ from lightning_dopt.comm.world import Comm, Pending, World
 from lightning_dopt.engine.variates.evidence import THRESHOLD, opposes, places_in
 from lightning_dopt.engine.variates.replica import REPORT_EVERY, ControlVariates, report
 from lightning_dopt.flat.slots import Lane
+from lightning_dopt.outer.pooled import LONGEST_ROUND
 
 LABEL = "control variates"
 """Name of the evidence and the reports in the ledger."""
@@ -91,6 +92,7 @@ class LaneVariates:
             variates.evidence.add(self._name, self._sample, mean[self._places], steps)
             if own is not None and self._classifier is not None:
                 yield from self._decide_at_once(opposes(self._classifier, own, mean, 1 / self.world.size))
+                variates.suits_pooled = variates.is_on and steps <= LONGEST_ROUND
         self._sample = None
 
     def _decide_at_once(self, classes_differ: Tensor) -> Comm[None]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -18,7 +18,7 @@ from lightning_dopt.engine.variates.runaway import RunawayCheck
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Field
 from lightning_dopt.outer import BoundedNesterov
-from lightning_dopt.outer.inner import wrapped
+from lightning_dopt.outer.inner import innermost
 from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan
 from lightning_dopt_command.units import as_bytes
@@ -58,6 +58,8 @@ class ControlVariates:
         self.parameters = {name: parameters[name] for name in layers.corrected(list(self._watched), sender, patterns)}
         self.is_forced = is_forced
         self.is_on = False
+        self.suits_pooled = False
+        """Whether the replicas have pulled a classifier opposite ways, in a short round."""
         self.on_host = False
         """Whether the variates are kept in the memory of the host, and visit the device in each step."""
         self.evidence = Evidence()
@@ -127,9 +129,12 @@ class ControlVariates:
     @property
     def notice(self) -> str:
         """The line that tells the user why they were switched on."""
+        advice = (
+            '; their classes seem to differ, for which strategy="pooled" is usually better' if self.suits_pooled else ""
+        )
         return (
             f"the machines have different data, so each now corrects its gradients, with {as_bytes(self._nbytes)} more memory; "
-            "outer=BoundedNesterov(control_variates=False) turns that off"
+            f"outer=BoundedNesterov(control_variates=False) turns that off{advice}"
         )
 
     def switch_on(self) -> None:
@@ -148,16 +153,8 @@ class ControlVariates:
         self.close()
         self._optimizers = list(optimizers)
         if self.is_on:
-            stepping = {id(inner): inner for optimizer in optimizers for inner in self._innermost(optimizer)}
-            self._hooks = [before_update(optimizer, self._correct) for optimizer in stepping.values()]
-
-    def _innermost(self, optimizer: Optimizer) -> Iterator[Optimizer]:
-        """Yield the optimizers that take the step. A wrapper may have yet to unscale the gradients, or to make them private."""
-        inner = [each for each in wrapped(optimizer) if self._parameters_of(each)]
-        if not inner:
-            yield optimizer
-        for each in inner:
-            yield from self._innermost(each)
+            stepping = innermost(optimizers, self.parameters.values())
+            self._hooks = [before_update(optimizer, self._correct) for optimizer in stepping]
 
     def _parameters_of(self, optimizer: Optimizer) -> dict[str, Tensor]:
         held = (p for group in optimizer.param_groups for p in group["params"])

@@ -154,6 +154,13 @@ class SiteCalendar(SiteFeature):
     @override
     async def finish(self) -> None:
         site = self.site
+        calendar = self._stored
+        if calendar is not None and site.head.last and site.head.last_returns:
+            planned = calendar.script.max_epochs
+            if planned and abs(calendar.epochs - min(calendar.forecast.epochs_at(site.step), planned)) > planned / 10:
+                site.client.warn(
+                    f"the model has {calendar.epochs:.2f} of {planned:g} epochs, since machines have trained apart"
+                )
         if site.mode.is_online and not site.head.last:
             site.client.warn(
                 f"leaves at step {site.step} while other machines keep training, so its model is not the run's last; "

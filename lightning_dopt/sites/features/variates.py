@@ -18,6 +18,7 @@ from typing_extensions import override
 
 from lightning_dopt.engine.variates.evidence import FIRST_STEPS, THRESHOLD, opposes, places_in
 from lightning_dopt.engine.variates.replica import REPORT_EVERY, ControlVariates, report, report_length
+from lightning_dopt.outer.pooled import LONGEST_ROUND
 from lightning_dopt.sites import remainders, trees
 from lightning_dopt.sites.anchors import message_of
 from lightning_dopt.sites.features.base import Listener, SiteFeature, attachment_key
@@ -166,6 +167,7 @@ class SiteVariates(SiteFeature):
         if sent.places is None and classifier is not None:
             self._has_compared_classes = True
             if opposes(classifier, sent.values.cpu(), mean.cpu(), own.weight * own.stretch):
+                self.variates.suits_pooled = self.site.history.round.period <= LONGEST_ROUND
                 return True
             sample = sent.values[places].cpu()
         # The inner momentum of a slow machine lasts for more rounds.

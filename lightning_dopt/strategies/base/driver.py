@@ -25,8 +25,9 @@ from lightning_dopt.engine.placement import Offload
 from lightning_dopt.engine.unstepped import UnsteppedWeights, without_optimizer
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import pinned_parameters
-from lightning_dopt.lightning import LightningModule, _private, rank_zero_info
+from lightning_dopt.lightning import LightningModule, _private, rank_zero_info, rank_zero_warn
 from lightning_dopt.outer import roles_of
+from lightning_dopt.outer.pooled import long_rounds_warning
 from lightning_dopt.plan import Plan
 from lightning_dopt.processes import rendezvous
 from lightning_dopt.processes.speeds import Speeds
@@ -336,6 +337,9 @@ class LoopDriver:
         if notice is not None:
             engine.placement.notice = None
             say(f"[rank {engine.world.rank}] {notice}")
+        name = "pooled" if engine.plan.pools else "slow_link"
+        if engine.traits.gradients is not None and engine.step == 1:
+            rank_zero_info(engine.traits.gradients.notice)
         variates = engine.variates
         if variates is not None and variates.is_on and not (variates.is_forced or self._has_told_of_variates):
             self._has_told_of_variates = True
@@ -346,10 +350,12 @@ class LoopDriver:
             engine.fitter.unreported_rung = None
             options = ", ".join(f"{name}={value}" for name, value in rung.options.items())
             rank_zero_info(
-                f"slow_link: {rung} fit the link and the device at step {engine.step}; to pin them give {options}"
+                f"{name}: {rung} fit the link and the device at step {engine.step}; to pin them give {options}"
             )
             machines = engine.world.size // (engine.fitter.runners[0].sync.topology.site_size or 1)
-            if line := payoff.warning(machines, rung.options["sync_every"]):
+            if engine.plan.pools and (line := long_rounds_warning(rung.options["sync_every"])):
+                rank_zero_warn(line)
+            elif line := payoff.warning(machines, rung.options["sync_every"]):
                 rank_zero_info(f"slow_link: {line}")
 
     def _begin_to_communicate(self) -> None:

@@ -54,10 +54,15 @@ class PlanOptions(FixedRankOptions, total=False):
     last_round: bool | None
 
 
-class SlowLinkOptions(PlanOptions, total=False):
-    """The further options of ``SlowLinkStrategy``."""
+class PooledOptions(PlanOptions, total=False):
+    """The further options of ``PooledStrategy``."""
 
     link: Link | None
+
+
+class SlowLinkOptions(PooledOptions, total=False):
+    """The further options of ``SlowLinkStrategy``."""
+
     outer_lr: float | None
     outer_momentum: float | None
 

@@ -115,7 +115,8 @@ def log_ledger(
     quiet: Mapping[str, float] = MappingProxyType({}),
 ) -> None:
     """Log the counts of a ledger after ``steps`` steps, with further numbers: ``shown`` also in the progress bar."""
-    shown = {"comm/bytes": ledger.bytes, "comm/total_bytes": ledger.total, "comm/stall_s": ledger.stall_s, **shown}
+    shown = {"comm/bytes": ledger.bytes, **shown}
+    quiet = {"comm/total_bytes": ledger.total, "comm/stall_s": ledger.stall_s, **quiet}
     detailed: dict[str, float] = {}
     if steps % max(1, getattr(module.trainer, "log_every_n_steps", 1)) == 0:
         detailed = {"comm/bytes_per_step": ledger.bytes / steps, "comm/overhead_bytes": ledger.overhead}

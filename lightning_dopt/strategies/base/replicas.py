@@ -69,7 +69,7 @@ class Replicas:
     @classmethod
     def of_name(cls, owner: str, name: str, within: Within) -> Replicas:
         """Return the defaults that the name of a method has in ``Trainer(strategy=...)``."""
-        if within is None and name in ("slow_link", "gossip"):
+        if within is None and name in ("slow_link", "pooled", "gossip"):
             within = "auto"
         return cls(owner, within, overlaps=name == "gossip")
 

@@ -225,6 +225,8 @@ class SiteRounds:
         self.writes = SiteWrites(self._trained().values())
         self.traits = attach_traits(layout, loop, self._trained(), self.rules)
         self._closing.callback(lambda: self.traits.close())
+        if self.traits.gradients is not None:
+            rank_zero_info(self.traits.gradients.notice)
         for kind in features_of(self.rules):
             self.features.append(kind(self, saved or {}))
         if leader.leads:
@@ -270,10 +272,14 @@ class SiteRounds:
         if self.leader.leads:
             self.traits.close()
             self.traits = attach_traits(self.site.layout, self.loop, self._trained(), self.rules)
+        else:
+            self.traits.follow(self._trained(), self.loop.optimizers)
 
     def follow_optimizers(self) -> None:
         """Take the loop's present optimizers."""
         self._copies = CopiesOfWeights(self.loop.optimizers)
+        if self.active:
+            self.traits.follow(self._trained(), self.loop.optimizers)
         for feature in self.features:
             feature.follow_optimizers()
 

@@ -219,7 +219,7 @@ class Judge:
                 "unlearned",
                 f"the model has not learned the data of machine {worst.name}: its training loss went from {worst.first_loss:.3g} "
                 f"to {worst.last_loss:.3g}, while that of machine {best.name} fell to {best.last_loss:.3g}; check its labels, "
-                "train for longer, or correct for different data from the start with outer=BoundedNesterov(control_variates=True)",
+                'train for longer, or use strategy="pooled" or outer=BoundedNesterov(control_variates=True)',
             )
 
     def _judge_state(self, own: Report, others: Mapping[int, Report]) -> None:
