@@ -14,7 +14,7 @@ import statistics
 import warnings
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import numpy
@@ -35,7 +35,7 @@ RESULTS = tables.RESULTS / "machines.json"
 FIGURE = tables.DOCS / "images" / "machines.png"
 CONTEXT = 8
 MACHINES = (2, 4, 8, 16)
-LENGTHS = (1, 2.5, 6)
+LENGTHS = (0.4, 1, 2.5, 6)
 """Of the runs of one machine, in those of the job. Each has a whole schedule."""
 BATCHES = (1, 2, 4, 8)
 """The numbers of batches that one machine tries to accumulate in a step, for each length."""
@@ -63,10 +63,10 @@ def _next_bytes() -> tuple[Batch, Batch]:
 JOB = Job("a small language model", _model, _next_bytes, batch_size=16, steps=2048, rate=FIRST_RATE)
 
 
-def hosted(job: Job, machines: int, rate: float, seed: int) -> dict[str, Any]:
-    """Train at a host with 1 Gbit/s, with other machines on home lines."""
+def hosted(job: Job, machines: int, rate: float, seed: int, host: tuple[int, int] = RENTED) -> dict[str, Any]:
+    """Train at a host with so many Mbit/s, with other machines on home lines."""
     trainings = [Training(job, Machine(), number, rate, seed, machines, Crowd.SECONDS) for number in range(machines)]
-    network = Network(sum(weight.numel() for weight in trainings[0].weights.values()), Crowd.WEIGHTS)
+    network = Network(sum(weight.numel() for weight in trainings[0].weights.values()), Crowd.WEIGHTS, host)
 
     async def story() -> None:
         names = ["host", *(f"m{number}" for number in range(1, machines))]
@@ -103,7 +103,7 @@ def _result(method: str, machines: int, length: float, rate: float, seed: int, b
     if batches > 1:
         name += f" with {batches} batches"
     if name not in whole_runs.read(RESULTS):
-        train = {"hosted": hosted, "ddp": ddp}[method]
+        train = {"hosted": hosted, "slow host": partial(hosted, host=(100, 100)), "ddp": ddp}[method]
         job = replace(JOB, steps=round(length * JOB.steps / batches), batch_size=batches * JOB.batch_size)
         found = train(job, machines, rate, seed)
         found["seconds"] *= batches
@@ -156,6 +156,7 @@ def _rows() -> Iterator[list[object]]:
         loss = f"{statistics.mean(run['loss'] for run in runs):.3f}"
         factors = [
             _range(sooner("hosted", machines)),
+            _range(sooner("slow host", machines)),
             _range(sooner("hosted", machines, batches=[1])),
             f"{forecast(machines).speedup:.1f}",
             _range(sooner("ddp", machines)),
@@ -171,7 +172,8 @@ def table() -> tables.Table:
         "learning rate",
         "loss",
         "times sooner",
-        "against an untuned batch",
+        "with a host of 100 Mbit/s",
+        "1 Gbit/s, against an untuned batch",
         "forecast of that",
         "DDP without a link",
     ]
@@ -187,7 +189,8 @@ def draw() -> None:
     axes = figure.subplots()
     counts = (1, *MACHINES)
     for method, label, color in (
-        ("hosted", "hosted, on home lines", "#1b6ca8"),
+        ("hosted", "home lines, a host with 1 Gbit/s", "#1b6ca8"),
+        ("slow host", "home lines, a host with 100 Mbit/s", "#6a994e"),
         ("ddp", "DDP without a link", "#c1442e"),
     ):
         shares = 100 / numpy.array([[1.0] * len(SEEDS), *(sooner(method, machines) for machines in MACHINES)])
@@ -201,7 +204,7 @@ def draw() -> None:
     axes.set_xscale("log")
     axes.set_xticks(counts, map(str, counts))
     axes.minorticks_off()
-    axes.set(xlabel="machines", ylabel="time to the same loss, % of one machine", ylim=(0, 105))
+    axes.set(xlabel="machines", ylabel="time to the same loss, % of one machine", ylim=(0, None))
     axes.legend(frameon=False, title="mean and range of two seeds")
     axes.spines[["top", "right"]].set_visible(False)
     figure.savefig(FIGURE, dpi=130)

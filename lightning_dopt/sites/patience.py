@@ -43,7 +43,7 @@ class Patience:
     async def for_a_round(self, work: Awaitable[T]) -> T:
         """Wait during training. Waiting as long as a return takes costs at most twice as much as the better choice."""
         least = min(self.pace.timing().round, LONGEST_WAIT)
-        return await self.for_seconds(work, max(least, min(self._return_seconds(), LONGEST_RETURN)))
+        return await self.for_seconds(work, least, silence=min(self._return_seconds(), LONGEST_RETURN))
 
     def _return_seconds(self) -> float:
         """Estimate a return by the slowest line of the last round, so that all sites wait equally long."""
@@ -51,9 +51,9 @@ class Patience:
         offers = self.history.head.offers
         others = {offer.number for offer in offers} - {member.number}
         # Steps during a return are lost only as far as others repeat them, and a pair exchanges a small model at once.
-        if len(others) < (1 if member.is_large else 2):
+        if offers and len(others) < (1 if member.is_large else 2):
             return 0.0
-        transfer = max(offer.transfer for offer in offers) or member.home_transfer
+        transfer = max((offer.transfer for offer in offers), default=0.0) or member.home_transfer
         bits = 8 * member.return_bytes / member.layout.numel
         return max(transfer * bits * member.layout.rounds_per_period, member.return_bytes * self.pace.byte_seconds)
 
@@ -63,8 +63,8 @@ class Patience:
             return await self.for_seconds(work, math.inf)
         return await self.for_seconds(work, LAST_WAIT)
 
-    async def for_seconds(self, work: Awaitable[T], seconds: float) -> T:
-        """Wait for as long as the store answers, and at least for so many seconds.
+    async def for_seconds(self, work: Awaitable[T], seconds: float, silence: float = 0.0) -> T:
+        """Wait at least for so many seconds, and until the store has not answered for those of ``silence``.
 
         Raises:
             SilentStoreError: the work continues in the background.
@@ -72,10 +72,12 @@ class Patience:
         if not self.pace.member.may_train_offline:
             return await work
         task = asyncio.ensure_future(work)
-        began = now()
+        began = answered = now()
         try:
             while not task.done():
-                has_waited_enough = self.client.is_cut_off and now() - began >= seconds
+                if not self.client.is_cut_off:
+                    answered = now()
+                has_waited_enough = self.client.is_cut_off and now() >= max(began + seconds, answered + silence)
                 # Training alone begins with a copy of the anchors, so they must not be between two records.
                 if has_waited_enough and not self.history.changing:
                     raise SilentStoreError(task)

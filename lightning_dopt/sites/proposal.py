@@ -119,7 +119,8 @@ class Proposal:
             if offer.step_seconds > closing.SLACK * record.step_seconds > 0:
                 strides.append(offer.step_seconds / record.step_seconds)
             # A slow machine has offered ahead of its step, and a late one has trained on since its offer.
-            passes = report.passes + report.rate * max(reached - report.step, 0)
+            ahead = 0 if offer.returns else max(reached - report.step, 0)
+            passes = report.passes + report.rate * ahead
             reports[offer.site] = replace(report, passes=passes)
         if calendar is None:
             return Calendar.opening(record.reached, 0.0, reports) if reports else None

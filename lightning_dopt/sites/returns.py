@@ -6,7 +6,6 @@ Of many differences, the best-connected sites store the sum, so that a return co
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Collection, Mapping
 from typing import IO
 
@@ -16,7 +15,7 @@ from lightning_dopt_command.store.log import ALONE, Record, at, read_record
 from . import averaging, differences, snapshots, trees
 from .anchors import Anchor
 from .fragments import FlatFragment
-from .joining import polled
+from .joining import WaitReminder
 from .member import Member
 
 HEAD_START = 30.0
@@ -31,6 +30,7 @@ class Returns:
         self.client = member.client
         self.record = record
         self.reads_only = reads_only
+        self._reminder: WaitReminder | None = None
         self._files: dict[int, list[tuple[IO[bytes], float]]] = {}
         """For each fragment, the files to merge with their factors."""
 
@@ -78,8 +78,7 @@ class Returns:
         if not await self._exists(index):
             if self.reads_only:
                 return (await self._computed(number)).file
-            looking = polled(self.client, lambda: self._exists(index), "the mean of the returning models", math.inf)
-            tasks = [asyncio.ensure_future(looking), asyncio.ensure_future(self._store(number, index))]
+            tasks = [asyncio.ensure_future(self._wait_for(index)), asyncio.ensure_future(self._store(number, index))]
             try:
                 await next(asyncio.as_completed(tasks))
             finally:
@@ -89,20 +88,25 @@ class Returns:
         assert file is not None
         return file
 
-    async def _exists(self, index: str) -> bool | None:
+    async def _wait_for(self, index: str) -> None:
+        wait = self._reminder = self._reminder or WaitReminder(self.client.warn, 4 * HEAD_START)
+        while not await self._exists(index):
+            wait.remind("the mean of the returning models")
+            await asyncio.sleep(min(0.1 + wait.waited / 8, 5.0))
+
+    async def _exists(self, index: str) -> bool:
         """Look for a sum. It existed once the next round has closed, and a site that has slept must not store another."""
         is_over = await read_record(self.client, self.member.layout.round_after(self.record).step) is not None
         if await self.client.read_whole(index, expected=is_over) is not None:
             return True
         if is_over:
             raise DamagedError(f"{self.client.store.url}: {index} is missing")
-        return None
+        return False
 
-    async def _store(self, number: int, index: str) -> bool | None:
+    async def _store(self, number: int, index: str) -> None:
         await asyncio.sleep(self._delay(number))
         blob = await self._computed(number)
         await snapshots.write_blobs(self.client, index, f"{index}.{self.member.site}", [blob], alone=False)
-        return True
 
     async def _computed(self, number: int) -> snapshots.Blob:
         files = await self._download(differences.terms(self.record.merged), number)
@@ -119,4 +123,6 @@ class Returns:
         nbytes = len(differences.terms(self.record.merged)) * differences.nbytes(
             self.member.layout.fragments[number].numel
         )
-        return sum(HEAD_START + nbytes / rates[other] for other in order[: order.index(self.member.number)])
+        before = order[: order.index(self.member.number)]
+        # Each site that takes over slows the others at a full host, so the later ones wait ever longer.
+        return sum(HEAD_START + place * nbytes / rates[other] for place, other in enumerate(before, 2))

@@ -244,6 +244,7 @@ def test_lockstep_gives_slow_link_the_ranks_of_plain_gloo(machines):
     results = results_of([host, machines.join("b", job)])
     assert [result["rank"] for result in results] == [0, 1]
     assert results == machines.over_plain_gloo(2, job)
+    assert "self-check passed" in host.said
     listen = ["--port", machines.port, "--bind", "127.0.0.1", "--machines", 2]
     machines.launch("a", ["host", *listen], job).ends(2).says("--lockstep")
 

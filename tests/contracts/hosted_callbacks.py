@@ -64,6 +64,7 @@ CELLS = {
     ),
     "DifferentialPrivacy": Cell(callbacks.DifferentialPrivacy, refusal="DifferentialPrivacy"),
     "FlowSharpness": Cell(lambda: callbacks.FlowSharpness(29, steps=2, tolerance=10.0), ("flow/",)),
+    "FreezeBatchNorm": Cell(callbacks.FreezeBatchNorm),
     "GradientReport": Cell(lambda: callbacks.GradientReport(8), ("gradients/kept", "gradients/rank"), "method: "),
     "LeakageAudit": Cell(lambda: callbacks.LeakageAudit(16, iterations=2), ("audit/",)),
     "LocalLearning": Cell(lambda: callbacks.LocalLearning(cuts=2), ("local",), shows=_trained_shapes),

@@ -237,6 +237,12 @@ def test_the_place_of_the_state_does_not_change_the_model(device, tmp_path, plan
     torch.testing.assert_close(*models, rtol=0, atol=1e-6)
 
 
+def test_pooled_rounds_give_a_device_and_a_cpu_one_model(device, tmp_path):
+    ((first, second),) = device.run(pair, 1, DEVICE, tmp_path, ["resident", "cpu"], plans.pooled(lr=0.01))
+    assert findings(first) == set()
+    torch.testing.assert_close(first.result, second.result, rtol=0, atol=0)
+
+
 def test_a_device_that_rounds_otherwise_differs_from_a_cpu_only_in_the_last_digits(device, tmp_path):
     ((first, second),) = device.run(pair, 1, DEVICE, tmp_path, ["rounds otherwise", "cpu"], plans.slow_link())
     assert " on far:0; " in first.said

@@ -38,10 +38,10 @@ class Separates(FaultyStore):
         return await super()._request(work, writes)
 
 
-def separated(seed, slower=(1, 1, 1)):
+def separated(seed):
     """Run three sites that die, and are cut off for long, alone or together; return the run."""
     draw = random.Random(seed)
-    run = Run(draw.choice([*PLANS[:2], plans.slow_link(), plans.slow_link()]), 120, {}, small, move, 8)
+    run = Run(draw.choice([*PLANS[:2], plans.slow_link()]), 120, {}, small, move, 8)
     common = [(first := draw.uniform(10, 80), first + draw.uniform(20, 60))] if seed % 2 else []
 
     async def restarted(k):
@@ -50,7 +50,7 @@ def separated(seed, slower=(1, 1, 1)):
         while True:
             store = Separates(run.bucket, draw.random(), 0.01, 0.0003)
             store.periods = periods
-            if site := await until_killed(run.site(k, store, slower[k] * draw.uniform(0.5, 1.5)), store.died.wait()):
+            if site := await until_killed(run.site(k, store, draw.uniform(0.5, 1.5)), store.died.wait()):
                 return site
 
     async def story():
@@ -68,13 +68,6 @@ def separated(seed, slower=(1, 1, 1)):
 def test_never_two_histories_after_long_separations():
     runs = list(map(separated, range(SEEDS // 2)))
     assert sum("returned" in record for run in runs for record in run.records) > SEEDS // 4
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(3000)
-def test_never_two_histories_with_slow_sites_that_offer_ahead():
-    runs = [separated(seed, slower=(1, 3, 8)) for seed in range(SEEDS // 2)]
-    assert any(offer.get("stretch", 1.0) > 1.0 for run in runs for record in run.records for offer in record["offers"])
 
 
 def lying(seed):

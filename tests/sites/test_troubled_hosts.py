@@ -34,7 +34,7 @@ def test_machines_train_through_a_full_disk_and_merge_their_work(refused):
     sites = run_virtually(story())
     assert sum(30 < time < 70 for time in times) >= 2 * 39
     assert have_one_model(run, sites)
-    assert len({record["returned"] for record in run.records if "returned" in record}) == 2
+    assert len(sites[0].head.last_returns) == 2
     assert any("No space left" in line for line in run.warnings)
 
 

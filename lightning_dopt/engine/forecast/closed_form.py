@@ -134,12 +134,13 @@ def settled(plan: Plan, n: int, shapes: Shapes, link: Link, step_seconds: float,
                 return None
             durations += [message.seconds for message in messages]
         slowest_phases[bits] = max(durations, key=sum, default=[0.0])
-    for rung in RUNGS:
+    rungs = [rung for rung in RUNGS if rung.bits > 1 or not plan.pools]
+    for rung in rungs:
         phases = slowest_phases[rung.bits]
         times = IntervalTimes(sum(phases) / rung.bits, step_seconds, encoding)
         if excess(rung, times, hops=len(phases)) <= 0.0:
             return rung
-    return RUNGS[-1]
+    return rungs[-1]
 
 
 def on_rung(plan: Plan, rung: Rung) -> Plan:

@@ -389,6 +389,16 @@ class ConsensusModel:
         self._swap = None
         return written
 
+    def way_back(self) -> Callable[[], bool]:
+        """Return a function that tries the present :meth:`hide` again later, and tells whether the weights are still replaced."""
+        shown = {name: vars(self)[name] for name in ("_swap", "_shown_hashes", "_shown_buffers")}
+
+        def hide() -> bool:
+            with patched(self, **shown):
+                return self.hide()
+
+        return hide
+
     def leave(self) -> None:
         """Leave the consensus model in the module after training, in separate memory. Collective.
 

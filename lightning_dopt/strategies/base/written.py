@@ -61,6 +61,7 @@ class WrittenWeights(Writes):
         """Whether only the user's code can change the weights before the optimizer's update."""
         self._in_step = False
         self._told = False
+        self._is_still_written: Callable[[], bool] | None = None
 
     def begin_again(self) -> None:
         """Forget the weights, because a checkpoint has replaced them together with the engine's state."""
@@ -73,6 +74,7 @@ class WrittenWeights(Writes):
         """Look for writes now, unless that can wait until the optimizer's update."""
         if not self.active:
             return
+        self.settle()
         if not self.has_begun and any(lane.overwritten for runner in self.engine.runners for lane in runner.lanes):
             # The run was saved between a write and the agreement on it.
             self.write()
@@ -104,7 +106,7 @@ class WrittenWeights(Writes):
     @override
     def compare(self) -> None:
         """Look for writes, except within a step, where the optimizer may have changed the weights."""
-        if not self.active or self._in_step:
+        if not self.active or self._in_step or self._is_still_written is not None:
             return
         super().compare()
         if self._obstacle is not None and self.on_write != "note":
@@ -136,9 +138,31 @@ class WrittenWeights(Writes):
             # There is no other rank to agree with.
             self.restart()
             return
+        self._mark(True)
+
+    def _mark(self, overwritten: bool) -> None:
         for runner in self.engine.runners:
             for lane in runner.lanes:
-                lane.overwritten = runner.uses_earlier_weights
+                lane.overwritten = overwritten and runner.uses_earlier_weights
+
+    def write_unless_undone(self, is_still_written: Callable[[], bool]) -> None:
+        """Note a write that the user's code may undo until :meth:`settle`, as a moving average does. Checkpoints keep it."""
+        if self.can_restart:
+            self._is_still_written = is_still_written
+            self._mark(True)
+        else:
+            self.write()
+
+    def settle(self) -> None:
+        """Decide on such a write, because the weights are needed now."""
+        is_still_written, self._is_still_written = self._is_still_written, None
+        if is_still_written is None:
+            return
+        self._mark(False)
+        if is_still_written():
+            self.write()
+            self.protect()
+        self.synced()
 
     def restart(self) -> None:
         """Let the plan forget earlier weights. Call it on all ranks at the same step."""

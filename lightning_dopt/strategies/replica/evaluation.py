@@ -49,6 +49,7 @@ class Evaluation:
     def begin_validation(self) -> None:
         """Swap the consensus model in, unless each rank validates its own weights. Collective."""
         if self._replica.evaluate != "local":
+            self._driver.writes.settle()
             self._agreement.compare_places(Place.VALIDATION)
             self._consensus.show()
 
@@ -66,9 +67,10 @@ class Evaluation:
         if not self._consensus.shown:
             return
         self._consensus.share_assigned()
+        hide_again = self._consensus.way_back()
         was_written = self._consensus.hide()
         if was_written:
-            self._driver.writes.write()
+            self._driver.writes.write_unless_undone(hide_again)
         # The swap itself must not count as a write.
         self._driver.writes.synced()
 
@@ -80,6 +82,7 @@ class Evaluation:
         """
         if self._checkpoints.ended:
             return
+        self._driver.writes.settle()
         self._agreement.compare_places(Place.END)
         # This comes first, because finish() changes the state from which training can be resumed.
         self._checkpoints.end()

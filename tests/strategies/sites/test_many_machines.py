@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 
 import pytest
 import torch
 
 from lightning_dopt import plans
-from lightning_dopt.errors import RefusalError
-from lightning_dopt.sites import capacity, traffic
+from lightning_dopt.sites import traffic
 from lightning_dopt_command.store import log, verdicts
 from lightning_dopt_command.store.client import Client
 from tests.support.crowd import BUCKET, Crowd
@@ -118,7 +118,7 @@ def test_the_machine_that_averages_screens_the_changes():
     assert crowd.has_one_model
 
 
-def test_a_run_of_format_3_keeps_means_of_eight_bits_and_turns_nobody_away(monkeypatch):
+def test_a_run_of_format_3_keeps_means_of_eight_bits(monkeypatch):
     monkeypatch.setattr(log, "FORMAT", 3)
     crowd = Crowd([HOME] * 5, HOST_AT_HOME, averaging="pieces").play(records=6)
     model = json.loads(content(crowd.network.disk.objects, log.MODEL))
@@ -138,18 +138,15 @@ def test_a_bucket_carries_64_machines_with_the_traffic_of_few():
     assert crowd.round_steps <= 96
 
 
-def test_a_host_at_home_turns_the_surplus_machines_away_and_names_a_bucket():
-    crowd = Crowd([HOME] * 5, HOST_AT_HOME).play(seconds=10 * MINUTE)
-    assert set(crowd.ended) == {"m2", "m3", "m4", "m5"}
-    for name, (seconds, error) in crowd.ended.items():
-        assert seconds < 7 * MINUTE
-        assert isinstance(error, RefusalError)
-        assert str(error).startswith(f"machine {name} is turned away: ")
-        assert "use a bucket" in str(error) or "a faster line here or at the host" in str(error)
-        assert "--stay" in str(error)
-    assert crowd.round_steps < 4 * forecast(6, HOST_AT_HOME).rung.interval / 2
+def named(lines):
+    return {name for line in lines for name in re.findall(r"machine (\w+) slows the run", line)}
+
+
+def test_a_host_at_home_names_the_surplus_machines_and_a_bucket():
+    crowd = Crowd([HOME] * 5, HOST_AT_HOME).play(seconds=20 * MINUTE)
     lines = told_to_host(crowd)
-    assert all(any(f"machine {name} is turned away" in line for line in lines) for name in crowd.ended)
+    assert not crowd.ended
+    assert named(lines) == named(crowd.run.warnings) == {"m2", "m3", "m4", "m5"}
     assert any("a bucket" in line for line in lines)
 
 
@@ -161,27 +158,25 @@ def test_only_a_long_download_shows_that_the_line_of_the_host_is_full(weights, a
     assert f"sends {amount} " in line
 
 
-def test_a_machine_with_a_far_slower_line_is_turned_away_alone():
-    crowd = Crowd([HOME, HOME, (1, 10)]).play(seconds=4 * MINUTE)
-    ((name, (_, error)),) = crowd.ended.items()
-    assert name == "m3"
-    assert "use a faster line" in str(error)
-
-
-@pytest.mark.parametrize("reason", ["its own data", "stay"])
-def test_a_surplus_machine_that_must_stay_is_warned_once(reason):
-    crowd = Crowd([HOME] * 3, HOST_AT_HOME, stay=reason == "stay")
-    if reason == "its own data":
-        crowd.data = {name: f"{number:016x}" for number, name in enumerate(crowd.names)}
-    crowd.play(seconds=10 * MINUTE)
-    warnings = [line for line in crowd.run.warnings if "the host's line sends" in line]
+@pytest.mark.parametrize("place", [0, 2])
+def test_a_far_slower_line_is_named_on_all_sides_in_any_order_of_joining(place):
+    lines = [HOME, HOME]
+    lines.insert(place, (1, 10))
+    crowd = Crowd(lines).play(seconds=6 * MINUTE)
     assert not crowd.ended
-    assert len(warnings) == 2
-    assert all(("no other machine has its data" in line) == (reason != "stay") for line in warnings)
+    assert named(told_to_host(crowd)) == named(crowd.run.warnings) == {f"m{place + 1}"}
+    assert sum("slows the run" in line for line in crowd.run.warnings) == 3
 
 
-def test_a_line_that_becomes_slow_later_turns_nobody_away(monkeypatch):
-    monkeypatch.setattr(capacity, "FIRST_SECONDS", MINUTE)
+def test_a_surplus_machine_with_its_own_data_is_not_told_to_stop():
+    crowd = Crowd([HOME] * 3, HOST_AT_HOME)
+    crowd.data = {name: f"{number:016x}" for number, name in enumerate(crowd.names)}
+    crowd.play(seconds=10 * MINUTE)
+    assert named(crowd.run.warnings) == {"m2", "m3"}
+    assert not any("stop it" in line for line in crowd.run.warnings)
+
+
+def test_a_line_that_becomes_slow_later_is_named_too():
     crowd = Crowd([HOME] * 3)
 
     async def story():
