@@ -66,6 +66,8 @@ CASES = {
     "a ConvNet on CIFAR-10, own classes": Case(replace(_DIGITS, model=_convnet, data=_small_cifar), 3),
     "the MLP, own digits, rounds of 32 steps": Case(_DIGITS, 2, 32),
     "the MLP, equal data": Case(replace(_DIGITS, sorted_by_target=False), 2),
+    "the MLP, equal data, rounds of 32 steps": Case(replace(_DIGITS, sorted_by_target=False), 2, 32),
+    "a regression, equal data": Case(replace(JOBS["regression"], steps=256), 2),
     "a regression, sorted by target": Case(replace(JOBS["regression"], steps=256, sorted_by_target=True), 2),
 }
 

@@ -15,8 +15,8 @@ from lightning_dopt.lightning import Callback, LightningModule, Trainer
 from lightning_dopt.strategies.base import BaseStrategy
 
 _LAYERS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
-_MEASURED = 16
-"""Steps before the freeze in which the ranks of Lightning's own strategies measure their statistics."""
+_MEASURED = 32
+"""Steps before the freeze in which the ranks measure their statistics."""
 
 
 class FreezeBatchNorm(Callback):
@@ -58,8 +58,12 @@ class FreezeBatchNorm(Callback):
         if steps_left <= 0:
             self._average(trainer)
             self._frozen.update(layer.eval() for layer in layers)
-        # Our strategies average the buffers, while DDP gives all ranks those of the first.
-        elif trainer.world_size > 1 and not (self._moments or isinstance(trainer.strategy, BaseStrategy)):
+        elif self._hooks:
+            return
+        elif isinstance(trainer.strategy, BaseStrategy):
+            self._hooks = [layer.register_forward_pre_hook(_count_distance) for layer in layers]
+        elif trainer.world_size > 1:
+            # Our strategies average the buffers, while DDP gives all ranks those of the first.
             self._moments = {layer: [] for layer in layers}
             self._hooks = [layer.register_forward_pre_hook(self._measure) for layer in layers]
 
@@ -75,7 +79,7 @@ class FreezeBatchNorm(Callback):
 
     def _measure(self, layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
         if layer.training:
-            variance, mean = torch.var_mean(inputs[0].detach().transpose(0, 1).flatten(1).float(), dim=1)
+            variance, mean = torch.var_mean(_channels(inputs[0]), dim=1)
             self._moments[layer].append(torch.stack([torch.ones_like(mean), mean, variance + mean.square()]))
 
     def _average(self, trainer: Trainer) -> None:
@@ -99,3 +103,16 @@ class FreezeBatchNorm(Callback):
         self._stop_measuring()
         while self._frozen:
             self._frozen.pop().train(pl_module.training)
+
+
+def _count_distance(layer: Any, inputs: tuple[Tensor, ...]) -> None:
+    """Add a batch's distance from the running mean to the running variance, which frequent averaging would hide."""
+    if layer.training:
+        share = 1 / (layer.num_batches_tracked + 1) if layer.momentum is None else layer.momentum
+        distance = _channels(inputs[0]).mean(1) - layer.running_mean
+        # The layer may have run before in this step, and autograd must not see a change.
+        layer.running_var.data.add_(share * distance.square())
+
+
+def _channels(batch: Tensor) -> Tensor:
+    return batch.detach().transpose(0, 1).flatten(1).float()

@@ -341,6 +341,8 @@ class LaneRunner:
         new = result
         if self.anchor is not None:
             new = yield from self._step_anchor(self.anchor, result)
+        if self.sender.gradients is not None and self.anchor is not None:
+            self.sender.gradients.count_round(self.lane.fields, self.overwritten)
         if not self.overwritten:
             with phase("merge"):
                 self._merge(new, flight.sent)
@@ -561,6 +563,7 @@ class LaneRunner:
         if self.variates is not None:
             self.variates.clear()
         if self.sender.gradients is not None:
+            self.sender.gradients.count_round(self.lane.fields, was_written=True)
             self.sender.gradients.clear(field.name for field in self.lane.fields)
         if self.anchor is not None:
             self.anchor.copy_(self.lane.live)

@@ -19,6 +19,7 @@ from lightning_dopt.outer.roles import Role
 
 _LARGEST_RATE = 0.5
 """Variants of Adam that find their own rate have a nominal one of 1."""
+_LOST_ROUNDS = 6
 
 
 @dataclass
@@ -47,6 +48,7 @@ class GradientSums:
         self._names: dict[int, str] = {}
         self._optimizers: Sequence[Optimizer] = ()
         self._factor = 1.0
+        self._lost: dict[str, int] = {}
 
     def follow(self, parameters: Mapping[str, Tensor], optimizers: Sequence[Optimizer]) -> None:
         """Take the trained parameters, and the optimizers that would step them.
@@ -59,15 +61,11 @@ class GradientSums:
         self._names = {id(parameter): name for name, parameter in parameters.items()}
         self._optimizers = optimizers
         peak = max((_peak(group) for optimizer in optimizers for group in optimizer.param_groups), default=0.0)
-        if self._rule.lr is not None and peak:
-            self._factor = self._rule.lr / peak
+        if self._rule.lr is not None:
+            self._factor = self._rule.lr / peak if peak else 0.0
             return
         for optimizer in optimizers:
             kind = type(optimizer).__name__
-            if not peak and (self._rule.lr is not None or optimizer.defaults.get("lr") is None):
-                raise RefusalError(
-                    f"pooled: follows the schedule of {kind}, which has no learning rate; give it lr=..."
-                )
             if "adam" not in kind.lower() or peak > _LARGEST_RATE:
                 raise RefusalError(
                     f"pooled: replaces the update of {kind}, and its learning rate does not carry over; give one that suits "
@@ -115,6 +113,11 @@ class GradientSums:
         """Count the learning rates of a step. That includes skipped ones, so that all replicas count alike."""
         for optimizer in self._optimizers:
             for total, _, group in self._held(optimizer):
+                if group.get("lr") is None or (group["lr"] and not self._factor):
+                    kind = type(optimizer).__name__
+                    raise RefusalError(
+                        f"pooled: follows the schedule of {kind}; create it with its peak rate as lr=..."
+                    )
                 rate = float(group["lr"])
                 total.steps += 1
                 total.rates += self._factor * rate
@@ -137,6 +140,20 @@ class GradientSums:
             by_element = self._roles.get(field.name) in ("table", "head")
             steps.append(TensorStep(size, -math.expm1(-total.decay), by_element))
         return steps
+
+    def count_round(self, fields: Sequence[Field], was_written: bool) -> None:
+        """Note whether written weights have cost some tensors the step of a round.
+
+        Raises:
+            ValueError: that keeps happening, so that nothing is trained.
+        """
+        name = fields[0].name
+        self._lost[name] = self._lost.get(name, 0) + 1 if was_written else 0
+        if self._lost[name] >= _LOST_ROUNDS:
+            raise RefusalError(
+                "pooled: weights are written outside the optimizer in every round, so it can take no step; "
+                'write them less often, or use strategy="slow_link"'
+            )
 
     def clear(self, names: Iterable[str]) -> None:
         """Forget gradients that belong to other weights."""

@@ -98,6 +98,8 @@ class Live:
     def take_work(self, fragments: Sequence[FlatFragment]) -> FragmentWork:
         """Return the work of fragments that are sent together, and count it from zero again."""
         work = self.work[fragments[0]]
+        if (gradients := fragments[0].sender.gradients) is not None:
+            gradients.count_round(fragments[0].fields, work.written)
         self.work |= {fragment: FragmentWork() for fragment in fragments}
         return work
 

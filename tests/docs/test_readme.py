@@ -30,4 +30,4 @@ def test_the_example_trains_without_a_warning_of_the_package(tmp_path: Path) -> 
     out = run([sys.executable, script], tmp_path, ENVIRONMENT, timeout=280)
     assert list(tmp_path.rglob("*step=200.ckpt"))
     # Lightning's own advice depends on the machine: its cores, its GPUs and its installed loggers.
-    assert not re.findall(r"(?:lightning_dopt/\S+|example)\.py:\d+: .*", out)
+    assert not re.findall(r"(?:lightning_dopt\S*|example\.py):\d+: .*", out)

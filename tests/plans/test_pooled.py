@@ -2,6 +2,7 @@
 
 import math
 import warnings
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -72,7 +73,7 @@ def test_it_equals_muon_and_adam_on_the_batches_of_a_round():
 def test_the_result_does_not_depend_on_how_a_batch_is_divided(ranks, order, within):
     plan = partial(EXACT, fragments=2, overlap=1)
     whole, divided = simulated(plan(), 1).run(32), simulated(plan(within=within), ranks, order).run(32)
-    assert loss(whole.replicas[0], 0) < 0.8 * loss(start(), 0)
+    assert loss(whole.replicas[0], 99) < 0.8 * loss(start(), 99)
     torch.testing.assert_close(divided.replicas, whole.replicas * ranks)
 
 
@@ -196,3 +197,30 @@ def test_hosted_machines_learn_each_others_classes(tmp_path, second):
         assert accuracy > 0.95
         assert not findings(outcome)
         torch.testing.assert_close(state, read_model(str(tmp_path / "objects"))["state_dict"], rtol=0, atol=0)
+
+
+@slow
+@pytest.mark.parametrize("is_hosted", [False, True])
+@pytest.mark.parametrize("is_endless", [False, True])
+def test_a_clamp_after_each_step_works_and_endless_writes_are_refused(tmp_path, is_hosted, is_endless):
+    class Writes(Classifier):
+        @torch.no_grad()
+        def on_train_batch_end(self, *_):
+            self.net[0].bias.clamp_(-0.01, 0.01)
+            if is_endless:
+                self.net[0].bias.neg_()
+
+    def fit(make):
+        seed_everything(0)
+        labels = torch.arange(2048) % CLASSES
+        inputs = CENTERS[labels] + torch.randn(2048, 64) / 2
+        module = Writes(lambda: nn.Sequential(nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, CLASSES)), ADAMW)
+        loader = DataLoader(TensorDataset(inputs, labels), 16, shuffle=True)
+        with pytest.raises(RefusalError, match="in every round") if is_endless else nullcontext():
+            make(strategy="pooled", max_steps=96, max_epochs=-1, limit_val_batches=0).fit(module, loader)
+            assert (module.net(inputs).argmax(1) == labels).float().mean() > 0.95
+
+    if is_hosted:
+        hosted(lambda machine: fit(machine.trainer), tmp_path)
+    else:
+        on_ranks(lambda rank: fit(trainer))

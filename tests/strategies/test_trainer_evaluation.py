@@ -195,7 +195,7 @@ def test_logged_numbers() -> None:
             last = step - step % 2
             distance = ((a[last - 1] - b[last - 1]) / 2).norm()
             assert row["consensus/distance"] == pytest.approx(float(distance), rel=1e-5, abs=1e-12)
-    assert {"comm/bytes", "comm/stall_s", "consensus/distance"} <= bars_a[-1]
+    assert {"comm/bytes", "consensus/distance"} <= bars_a[-1]
     assert "comm/link_s" not in bars_a[-1]
     assert float(metrics["comm/bytes"]) == 2 * (size + 4 * blocks)
     assert metrics["comm/bytes"].dtype == torch.float64
@@ -338,7 +338,7 @@ def test_progress_bar_shows_the_numbers(capfd: pytest.CaptureFixture[str]) -> No
     )
     out = "".join(capfd.readouterr())
     assert f"comm/bytes={2 * 4 * 49}" in out
-    assert "comm/stall_s=" in out
+    assert "comm/stall_s=" not in out
 
 
 @pytest.mark.skipif(not hasattr(callbacks, "EMAWeightAveraging"), reason="Lightning has it since 2.6")
