@@ -65,6 +65,10 @@ plugins:
         logging.md: guides/compare.md
         lowrank.md: methods/lowrank.md
         measurements/forward_only.md: measurements/other_learning.md
+        measurements/inputs.md: reference/files.md
+        measurements/other_loops.md: measurements/finetuning.md
+        methods/graphs.md: measurements/graphs.md
+        methods/other_learning.md: measurements/other_learning.md
         merging.md: methods/local_updates.md
         methods/tuning.md: methods/corrections.md
         metrics.md: reference/metrics.md
@@ -131,13 +135,14 @@ nav:
       - Install: install.md
       - Tutorial: tutorial.md
       - Questions people ask: questions.md
-      - Hosted runs:
-          - Host and join a run: guides/host_and_join.md
-          - More than two machines: guides/many_machines.md
-          - Connecting machines: guides/connecting.md
-          - Use a rented machine: guides/rented_machine.md
-          - Keep a run for days: guides/long_runs.md
-          - Rehearse on one computer: guides/rehearse.md
+      - The four methods:
+          - Choose a method: guides/choose.md
+          - Gossip: methods/gossip.md
+          - Compressed gradients: methods/compression.md
+          - Local updates: methods/local_updates.md
+          - Low-rank models: methods/lowrank.md
+          - A second server: guides/second_server.md
+          - Different data on each machine: guides/different_data.md
       - Your own code:
           - Add it to your project: guides/add_to_project.md
           - Your script in a hosted run: guides/hosted_scripts.md
@@ -149,6 +154,13 @@ nav:
           - Pre-train a language model: guides/pretrain_llm.md
           - Classify texts: guides/classify_text.md
           - Fine-tune on images: guides/finetune_vision.md
+      - Hosted runs:
+          - Host and join a run: guides/host_and_join.md
+          - More than two machines: guides/many_machines.md
+          - Connecting machines: guides/connecting.md
+          - Use a rented machine: guides/rented_machine.md
+          - Keep a run for days: guides/long_runs.md
+          - Rehearse on one computer: guides/rehearse.md
       - During and after a run:
           - Watch a run: guides/watch.md
           - Log and compare runs: guides/compare.md
@@ -156,10 +168,8 @@ nav:
           - Test and predict: guides/evaluate.md
           - Use the model: guides/use_model.md
       - Clusters and other set-ups:
-          - A second server: guides/second_server.md
           - Train on a cluster: guides/clusters.md
           - Train through a bucket: guides/shared_bucket.md
-          - Choose a method: guides/choose.md
           - Other strategies by invitation: guides/hosted_ranks.md
           - Privacy: guides/privacy.md
       - GPUs and memory: guides/gpus.md
@@ -169,10 +179,6 @@ nav:
           - How slow_link works: methods/slow_link.md
           - All methods: methods/index.md
           - The five founding papers: methods/founding_papers.md
-          - Local updates: methods/local_updates.md
-          - Compressed gradients: methods/compression.md
-          - Gossip: methods/gossip.md
-          - Low-rank models: methods/lowrank.md
           - Asynchronous training: methods/asynchronous.md
           - Fault tolerance on a cluster: methods/failures.md
           - Federated learning: methods/federated.md
@@ -191,8 +197,6 @@ nav:
               - Measures, networks, objectives: methods/measures.md
               - Inference: methods/inference.md
               - Learned messages: methods/messages.md
-              - Graphs: methods/graphs.md
-              - Other ways to learn: methods/other_learning.md
       - Components:
           - Overview: components/index.md
           - When: components/when.md
@@ -220,7 +224,6 @@ nav:
           - Many machines: measurements/many_machines.md
           - Fixed ranks through a host: measurements/relay.md
           - Large models on a home link: measurements/large_models.md
-          - TRL behind a slow link: measurements/other_loops.md
           - Servers with several devices: measurements/servers.md
           - Local updates: measurements/local_updates.md
           - Compressed gradients: measurements/compression.md
@@ -234,7 +237,6 @@ nav:
           - Sharding and pipelines: measurements/model_parallel.md
           - Experts and degrees of sharding: measurements/experts.md
           - Recipes for your own data: measurements/finetuning.md
-          - Large inputs: measurements/inputs.md
           - Recipes: measurements/recipes.md
           - Planner: measurements/planner.md
           - Shared bucket: measurements/shared_bucket.md

@@ -79,21 +79,6 @@ def spread(result: Result) -> str:
     )
 
 
-def share_of_limit(found: demo.Comparison) -> float:
-    """Return the speed of the hosted steps, in that of plain ones. The other core is busy during both."""
-    plain = found.plain[0]
-    return (plain.seconds / plain.steps) / (found.hosted.seconds / found.hosted.steps)
-
-
-def limit(result: Result) -> str:
-    """Return a sentence on how near two machines are to the limit."""
-    shares = [100 * share_of_limit(each) for each in by_lead(result)]
-    return (
-        "The limit is two machines that send nothing, and the hosted steps have "
-        f"{min(shares):.0f} to {max(shares):.0f} % of their speed."
-    )
-
-
 def plot(result: Result) -> Figure:
     """Draw the final loss of each complete training against its measured time."""
     found = median(result)
@@ -120,7 +105,7 @@ def summary(page: Path, result: Result) -> str:
     table = "\n".join([head, "|---|---|---|---|", *rows])
     return f"""
 **{found.sentence()}**
-{spread(result)} {limit(result)}
+{spread(result)}
 Each machine is one CPU core, and DDP's time on the link is computed ([method]({method}#the-headline)).
 
 {table}

@@ -1,4 +1,14 @@
-"""Decentralized and communication-efficient training for PyTorch Lightning."""
+"""Decentralized and communication-efficient training for PyTorch Lightning.
+
+One argument of the ``Trainer`` gives an unchanged module one of four methods:
+
+* ``strategy="gossip"`` averages the weights with neighbors only.
+* ``strategy="compressed_ddp"`` sends compressed gradients.
+* ``strategy="slow_link"`` takes local steps, and sends their compressed sum in the background.
+* ``callbacks=[lightning_dopt.callbacks.LowRank(rank=0.25)]`` trains and sends fewer weights.
+
+``lightning_dopt.recipes`` has jobs for vision and language. ``dopt host`` and ``dopt join`` connect machines over the internet.
+"""
 
 from lightning_dopt import _earlier, compress, optim, outer, plans, topology
 from lightning_dopt.combine import (

@@ -44,6 +44,7 @@ BENCHMARKS = {
     "payoff": Benchmark("benchmarks.hosted.payoff", queue=1),
     "outages": Benchmark("benchmarks.hosted.compact_loss {data}/tinyshakespeare/input.txt", queue=1),
     "classes": Benchmark("benchmarks.recipes.different_classes", queue=1),
+    "different_data": Benchmark("benchmarks.hosted.different_data", "different_data", "slow_link", queue=1),
     "planner": Benchmark("benchmarks.strategies.planned.choice --recipes llm", "planned", "slow_link", queue=1),
     "headline": Benchmark("benchmarks.headline --repeats 1", queue=None),
     "readme_job": Benchmark("benchmarks.hosted.finetune", queue=None),

@@ -158,7 +158,8 @@ def compare(
         runs = Runs(task, strategies, budget, metric, count, progress, options.get("score"))
         if real:
             runs.real.update(strategies)
-        for method in strategies if reason else ():
+        affected = strategies if reason else ()
+        for method in affected:
             runs.use_real_ranks(method, reason)
         swept = _sweep(runs, list(methods), grid, place, options)
     _warn_of_unused_lr(swept)

@@ -90,7 +90,8 @@ def _personal(plan: Plan, module: nn.Module) -> list[str]:
     trained = {name: p for name, p in module.named_parameters() if p.requires_grad and not nn.parameter.is_lazy(p)}
     sizes = {name: parameter.numel() for name, parameter in trained.items()}
     shared: set[str] = set()
-    for sync in plan.between_replicas() if sizes else ():
+    weighted_syncs = plan.between_replicas() if sizes else ()
+    for sync in weighted_syncs:
         stays_apart = isinstance(sync.topology, Groups) and len(sync.topology.members) > 1
         if sync.what.slot != "buffers" and not stays_apart:
             shared.update(sync.what.select(sizes))

@@ -33,7 +33,8 @@ def round_ends(strategy: Any, steps: int | None = None) -> Iterator[int]:
         return
     syncs = _of_model(strategy.plan)
     last = 0
-    for step in count(1) if steps is None else range(1, steps + 1):
+    step_numbers = count(1) if steps is None else range(1, steps + 1)
+    for step in step_numbers:
         if any(sync.when.due(step) or (sync.when.at_end and step == steps) for sync in syncs):
             last = step
             yield step

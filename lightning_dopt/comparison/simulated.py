@@ -215,7 +215,8 @@ class ModuleSimulation(Simulation):
         for _ in range(rested):
             engine.count()
             # SCAFFOLD's copy of the server's state needs the learning rates of a round, also without a part in it.
-            for correction in engine.corrections if index in self._resting else ():
+            resting_corrections = engine.corrections if index in self._resting else ()
+            for correction in resting_corrections:
                 correction.on_stepped()
             rank.end_step()
         only_counts = all(type(correction) is Restart for correction in engine.plan.corrections)

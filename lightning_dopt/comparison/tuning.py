@@ -162,12 +162,14 @@ class _Runner:
 
     def _add(self, runs: list[_Run]) -> None:
         trials: dict[int, Trial] = {}
-        for place, (method, setting, seed) in enumerate(runs if self.records else ()):
+        maybe_stored = runs if self.records else ()
+        for place, (method, setting, seed) in enumerate(maybe_stored):
             if stored := self.records[method].read(setting, seed):
                 trials[place] = stored
                 self._report(stored, is_stored=True)
         missing = {place: run for place, run in enumerate(runs) if place not in trials}
-        for place, trial in self._here(missing) if self.executor is None else self._elsewhere(self.executor, missing):
+        new_trials = self._here(missing) if self.executor is None else self._elsewhere(self.executor, missing)
+        for place, trial in new_trials:
             if self.records:
                 self.records[trial.method].write(trial)
             trials[place] = trial

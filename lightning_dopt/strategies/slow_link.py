@@ -45,7 +45,7 @@ class SlowLinkStrategy(ReplicaStrategy):
     Args:
         sync_every: Optimizer steps per round, at least 1. ``"adaptive"`` follows the link, or is 8 if another option
             fixes the rounds.
-        fragments: Parts of the model that are sent at different steps; ``None`` means 2.
+        fragments: Parts of the model that are sent at different steps; ``None`` means 4 in adaptive rounds, and 2 in fixed ones.
         overlap: Optimizer steps that a message may take, below ``sync_every``; ``None`` means three eighths of a round.
         bits: Bits per parameter, 4 or 1; ``None`` means 4.
         codec: Packs what is sent, instead of ``bits``.

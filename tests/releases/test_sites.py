@@ -64,7 +64,13 @@ def test_a_hosted_run_of_format_2_is_exported_and_continued(tmp_path):
 
 @pytest.mark.parametrize(
     ("name", "make"),
-    [("format3", scripts.Regression), ("format4", scripts.Regression), ("format4_target", scripts.WithTarget)],
+    [
+        ("format3", scripts.Regression),
+        ("format4", scripts.Regression),
+        ("format4_target", scripts.WithTarget),
+        ("format5", scripts.Regression),
+        ("format5_target", scripts.WithTarget),
+    ],
 )
 def test_a_hosted_script_is_exported_and_resumes_from_its_machines_checkpoints(name, make, tmp_path):
     zipfile.ZipFile(scripts.archive(name)).extractall(tmp_path)
@@ -80,7 +86,7 @@ def test_a_hosted_script_is_exported_and_resumes_from_its_machines_checkpoints(n
     torch.testing.assert_close(host.result[0], other.result[0], rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("version", [3, 4])
+@pytest.mark.parametrize("version", [3, 4, 5])
 def test_stopped_fixed_ranks_continue_to_the_weights_of_their_release(version, machines, tmp_path):
     zipfile.ZipFile(scripts.archive(f"format{version}_fixed_ranks")).extractall(tmp_path)
     assert len((tmp_path / "b" / "steps").read_text().splitlines()) < scripts.JOB["steps"]

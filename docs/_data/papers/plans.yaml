@@ -334,6 +334,11 @@
   name: lightning_dopt.plans.gradient_tracking
   basis: equations
   command: dopt fit -c vision/mlp --trainer.strategy gradient_tracking
+- title: "Minibatch vs Local SGD for Heterogeneous Distributed Learning"
+  arxiv: "2006.04735"
+  name: lightning_dopt.plans.pooled
+  basis: abstract
+  command: dopt fit -c llm/ddp --trainer.strategy pooled
 - title: "NoLoCo: No-all-reduce Low Communication Training Method for Large Models"
   arxiv: "2506.10911"
   name: lightning_dopt.plans.noloco

@@ -101,7 +101,8 @@ def compare(
         "target": 0.97,
     }
     rows: list[Row] = []
-    for name in [split] if split else PUBLISHED:
+    splits = [split] if split else PUBLISHED
+    for name in splits:
         partition = "iid" if name == "iid" else shards(train.targets, seed)
         result = dopt.compare(TwoLayers, loaders, methods, partition=partition, lr=lr, seeds=[seed], **protocol)
         (needed,) = result.scores("FedAvg")

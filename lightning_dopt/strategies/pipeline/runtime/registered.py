@@ -104,7 +104,7 @@ class BlockStage(Stage):
 
     def forward(self, x: Tensor) -> Tensor:
         """Map tokens or the hidden state to the hidden state, or to the output of the model's last module."""
-        mode = self.model.get_submodule(self.names[0]).training  # shared with the model, whose mode it follows
+        mode = self.model.get_submodule(self.names[0]).training  # this layer is the model's, and follows its mode
         for name in self.shells:
             self.model.get_submodule(name).training = mode
         args, named = ((x,), {}) if self.hidden is None else ((), {self.hidden: x})
