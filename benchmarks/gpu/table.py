@@ -88,6 +88,7 @@ STRATEGIES: dict[str, Row] = {
     "local_sgd": Row("local_sgd", _ROUNDS),
     "diloco": Row("diloco", _ROUNDS | {"codec": dopt.ErrorFeedback(dopt.Int8())}),
     "slow_link": Row("slow_link", _ROUNDS | {"codec": dopt.Identity()}, seeded=True),
+    "pooled": Row("pooled", _ROUNDS | {"codec": dopt.Identity(), "lr": 0.01}, module=_plain),
     "gossip": Row("gossip"),
     "weighted_gossip": Row("weighted_gossip"),
     "compressed_ddp": Row("compressed_ddp"),
@@ -136,6 +137,7 @@ CALLBACKS: dict[str, Row] = {
         module=_sgd,
     ),
     "FlowSharpness": Row("gossip", {}, lambda _: [callbacks.FlowSharpness(5, steps=2, tolerance=10.0)], _plain),
+    "FreezeBatchNorm": Row("gossip", {}, lambda _: [callbacks.FreezeBatchNorm(4)]),
     "GradientReport": Row(
         "diloco", _ROUNDS, lambda _: [callbacks.GradientReport(4, curvature=True)], _plain, restarts=True
     ),

@@ -32,6 +32,7 @@ PLANS: dict[str, Callable[..., Plan]] = {
     FEDADAM: plans.fedadam,
     "`slow_link`": lambda steps: plans.slow_link(steps, fragments=4, overlap=steps // 4),
     "`pooled`": lambda steps: plans.pooled(steps, fragments=4, overlap=steps // 4),
+    "`pooled`, `bits=1`": lambda steps: plans.pooled(steps, fragments=4, overlap=steps // 4, bits=1),
 }
 METHODS = (DDP, MUON, ALONE, *PLANS)
 

@@ -11,6 +11,7 @@ from lightning_dopt.compress.factors import Factors
 from lightning_dopt.compress.fedzip import FedZip
 from lightning_dopt.compress.floats import E3M0, FP8, Natural
 from lightning_dopt.compress.levels import QSGD, TernGrad
+from lightning_dopt.compress.low_rank_sign import LowRankSign
 from lightning_dopt.compress.lowrank import LowRank
 from lightning_dopt.compress.mean_rank import MeanRank
 from lightning_dopt.compress.memory import (
@@ -79,6 +80,7 @@ __all__ = [
     "KeepEnergy",
     "LGreCo",
     "LowRank",
+    "LowRankSign",
     "MeanRank",
     "Memory",
     "MoniQua",

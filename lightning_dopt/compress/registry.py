@@ -17,6 +17,7 @@ from lightning_dopt.compress.factors import Factors
 from lightning_dopt.compress.fedzip import FedZip
 from lightning_dopt.compress.floats import E3M0, FP8, Natural
 from lightning_dopt.compress.levels import QSGD, TernGrad
+from lightning_dopt.compress.low_rank_sign import LowRankSign
 from lightning_dopt.compress.lowrank import LowRank
 from lightning_dopt.compress.mean_rank import MeanRank
 from lightning_dopt.compress.noise import GaussianNoise
@@ -45,6 +46,7 @@ _CLASSES: dict[str, type[Codec]] = {
     "random_shift": RandomShift,
     "sign": Sign,
     "drive": DRIVE,
+    "low_rank_sign": LowRankSign,
     "top_k": TopK,
     "block_top_k": BlockTopK,
     "threshold": Threshold,

@@ -84,7 +84,7 @@ def long_rounds_warning(steps: int) -> str | None:
         return None
     return (
         f"the link forces rounds of {steps} steps, and pooled updates the model only once in each; train fewer weights "
-        '(LoRA), use a faster link, or compare with strategy="slow_link"'
+        f'(LoRA), send less with PooledStrategy({max(steps // 3, 8)}, bits=1), or compare with strategy="slow_link"'
     )
 
 

@@ -7,7 +7,7 @@ from typing import Any, Literal
 from lightning_dopt._earlier.options import of_slow_link
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.hints import OrName
-from lightning_dopt.compress import ErrorFeedback, Sign
+from lightning_dopt.compress import DenseBelow, ErrorFeedback, LowRankSign
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import BoundedNesterov, Outer, Pooled, ScaledNesterov
@@ -87,8 +87,8 @@ def slow_link(
 
     rule: Outer | None = outer or BoundedNesterov()
     pools = isinstance(rule, Pooled)
-    if pools and bits == 1:  # the gradients of neighboring tensors differ too much for one scale
-        codec = ErrorFeedback(Sign(512, layerwise=True), decay=0.5)
+    if pools and bits == 1:
+        codec = ErrorFeedback(DenseBelow(LowRankSign(), size=256), decay=0.5)
     merge: Merge = Replace() if pools else Rebase()
     apply: Apply = Blocking()
     if streaming is not None:

@@ -61,7 +61,7 @@ class SlowLinkStrategy(ReplicaStrategy):
     See :func:`lightning_dopt.plans.slow_link` for the method and its sources.
     """
 
-    _popped_options: tuple[str, ...] = ("outer_lr", "outer_momentum")
+    _popped_options = ("outer_lr", "outer_momentum")
     _can_be_single = True
 
     @classmethod
@@ -160,13 +160,14 @@ class PooledStrategy(SlowLinkStrategy):
         bits: Bits per parameter, 4 or 1; ``None`` means 4.
         codec: Packs what is sent, instead of ``bits``.
         within: See :class:`SlowLinkStrategy`.
+        evaluate: See :class:`SlowLinkStrategy`.
         offload: Whether the state of rounds is kept in main memory; see :class:`ReplicaStrategy`.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``.
 
     See :func:`lightning_dopt.plans.pooled` for the method and its sources.
     """
 
-    _popped_options = ()
+    _fixed_options = ("outer", "outer_lr", "outer_momentum")
 
     def __init__(
         self,
@@ -178,6 +179,7 @@ class PooledStrategy(SlowLinkStrategy):
         bits: int | None = None,
         codec: OrName[Codec] | None = None,
         within: int | Literal["auto"] = 1,
+        evaluate: Literal["auto", "consensus", "anchor", "local"] = "auto",
         offload: Offload = "auto",
         **options: Unpack[PooledOptions],
     ) -> None:
@@ -189,6 +191,7 @@ class PooledStrategy(SlowLinkStrategy):
             codec=codec,
             within=within,
             outer=Pooled(lr),
+            evaluate=evaluate,
             offload=offload,
             **options,
         )

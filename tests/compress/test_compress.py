@@ -56,7 +56,7 @@ def seeded(c: Compressor) -> bool:
 
 
 def random(c: Compressor) -> bool:
-    return c.private or seeded(c) or "LowRank" in repr(c)
+    return c.private or seeded(c) or "LowRank(" in repr(c)
 
 
 def square(x: Tensor) -> float:

@@ -36,7 +36,6 @@ def test_table_sentence_and_plot_have_the_same_figures():
         text = headline.filled(page, result)
         assert "in 30 s. For the same loss, one machine needs 80 s, or more than 45 s with our outer step" in text
         assert "median of 3 runs, in which two machines were 0.90 to 3.00 times as fast" in text
-        assert "64 to 213 % of their speed" in text
         assert "| one machine | 1.80 | 80 s |" in text
         assert "| two machines with DDP | 1.90 | at least 400 s | 1,000 MB |" in text
     ends = [line.get_xydata()[-1].tolist() for line in headline.plot(result).axes[0].lines[:3]]

@@ -124,6 +124,7 @@ def test_exactness_of_the_table(name: str) -> None:
     special: dict[str, dict[str, Any]] = {
         "weighted_gossip": {"counts": [1] * 4},
         "streaming_diloco": {"fragments": 1},
+        "pooled": {"lr": 0.01},
         "apfl": {"match": "*"},
         "cellm": {"match": "*"},
         "dipaco": {"paths": [[0]] * 4, "modules": ["*"]},

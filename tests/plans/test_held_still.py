@@ -21,6 +21,7 @@ MASK = (torch.arange(24) >= 20)[:, None] & (torch.arange(16) % 2 == 0)
 OPTIONS = {
     "streaming_diloco": {"overlap": 1, "fragments": 2},
     "one_bit_adam": {"dense_steps": 3},
+    "pooled": {"lr": 0.01},
     "apfl": {"match": "*"},
     "local_gda": {"maximise": "c"},
 }
@@ -30,7 +31,7 @@ MOVE_BY_DEFINITION = {"fsgld", "dprox_sgt", "drcgd", "riemannian_tracking"}
 """Noise, a penalty and a retraction are a part of these methods' objective, as weight decay is."""
 REFUSE_MASKS = {
     "isoloco", "l_greco", "powersgd", "drive", "sign_sgd", "efficient_adam", "demo", "dion",
-    "choco_sgd", "deep_squeeze", "moniqua", "beer", "sketched", "fedzip", "sparseloco",
+    "choco_sgd", "deep_squeeze", "moniqua", "beer", "sketched", "fedzip", "sparseloco", "pooled",
 }  # fmt: skip
 NAMES = [name for name in plans.__all__ if name not in OTHER_MODELS | MOVE_BY_DEFINITION]
 

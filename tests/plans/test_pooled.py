@@ -77,6 +77,14 @@ def test_the_result_does_not_depend_on_how_a_batch_is_divided(ranks, order, with
     torch.testing.assert_close(divided.replicas, whole.replicas * ranks)
 
 
+def test_one_bit_sends_two_singular_directions_and_the_signs_of_the_rest():
+    left, values, right = torch.linalg.svd(CENTERS, full_matrices=False)
+    strong = left[:, :2] * torch.tensor([100.0, 20.0]) @ right[:2]
+    rest = left[:, 2:] * values[2:] @ right[2:]
+    error = dopt.compress.LowRankSign().roundtrip(strong + rest) - strong - rest
+    assert error.norm().item() == pytest.approx((rest.sign() * rest.abs().mean() - rest).norm().item(), rel=0.02)
+
+
 @pytest.mark.parametrize("bits", [4, 1])
 def test_a_weight_without_a_gradient_stays(bits):
     unused = torch.ones(5, 7, dtype=torch.float64)
@@ -161,13 +169,14 @@ def test_private_gradients_are_what_it_sends_and_long_rounds_get_a_warning():
 
 
 @slow
-def test_hosted_machines_take_the_steps_of_fixed_ranks(tmp_path):
+@pytest.mark.parametrize("messages", [{"codec": "identity"}, {"bits": 1}], ids=str)
+def test_hosted_machines_take_the_steps_of_fixed_ranks(tmp_path, messages):
     def fit(make, number):
-        module = Regressor(optimizer=adam)
+        module = Regressor(lambda: nn.Sequential(nn.Linear(4, 80), nn.Tanh(), nn.Linear(80, 1)), adam)
         make(max_steps=12, limit_val_batches=0).fit(module, iter(list(regression(48, seed=number))))
         return flat(module)
 
-    strategy = partial(dopt.PooledStrategy, 4, fragments=1, overlap=0, codec="identity")
+    strategy = partial(dopt.PooledStrategy, 4, fragments=1, overlap=0, **messages)
     fixed, _ = on_ranks(lambda rank: fit(partial(trainer, strategy()), rank))
     for outcome in hosted(lambda machine: fit(partial(machine.trainer, strategy=strategy()), machine.number), tmp_path):
         assert "pooled replaces the update of AdamW" in outcome.said

@@ -202,7 +202,7 @@ def test_a_bad_batch_costs_one_change_since_the_momentum_is_reset_too(tmp_path):
 
 def test_changes_of_fragments_with_different_sizes_are_compared_per_weight():
     def screen(usual, numel):
-        return Screen(usual, [SimpleNamespace(numel=numel, buffers=False)], rounds_per_period=1)
+        return Screen(usual, [SimpleNamespace(numel=numel, buffers=False, pools=False)], rounds_per_period=1)
 
     def offer(numel, change):
         return Offer("0-00000000", "a", 8, samples=8, steps=8, norm=change * math.sqrt(numel), weight=1.0)

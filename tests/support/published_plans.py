@@ -22,6 +22,8 @@ MADE: dict[str, Callable[[], Plan]] = {
     "streaming_diloco": lambda: plans.streaming_diloco(6, 1, 2),
     "eager_diloco": lambda: plans.eager_diloco(5, outer_momentum=0.5),
     "delayed_diloco": lambda: plans.delayed_diloco(5),
+    "pooled": lambda: plans.pooled(2, lr=0.02),
+    "pooled in one bit": lambda: plans.pooled(2, lr=0.02, bits=1),
     "slowmo": lambda: plans.slowmo(5),
     "post_local_sgd": lambda: plans.post_local_sgd(4, 3),
     "noloco": lambda: plans.noloco(5),
