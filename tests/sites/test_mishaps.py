@@ -42,7 +42,8 @@ def test_all_return_as_a_mean_so_that_a_guest_reads_at_most_one_other_model(gues
         return download(self, terms, fragment)
 
     monkeypatch.setattr(returns.Returns, "_download", counted)
-    run = Simulation(replace(LONG_OUTAGE, guests=(Guest(),) * guests, method=method))
+    weights = 10e6 if method == "pooled" else LONG_OUTAGE.weights  # it needs short rounds
+    run = Simulation(replace(LONG_OUTAGE, guests=(Guest(),) * guests, method=method, weights=weights))
     merged = [len(record.merged) for record in run.records if record.merged]
     assert sum(merged) == guests
     assert len(merged) <= 2  # uploads may end on both sides of a record

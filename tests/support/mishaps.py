@@ -299,5 +299,5 @@ class Simulation:
         if scenario.by_epochs and not has_own_data and abs(self.epochs / EPOCHS - 1) > 0.15:
             yield f"the model has {self.epochs:.2f} epochs", bool(self.warned("have trained apart", "are dropped"))
         if not self.loss < 1.1 * loss_of_one_machine(scenario.steps):
-            reasons = "slows the run", "most rounds lacked", "the model lacks", "faster"
+            reasons = "slows the run", "most rounds lacked", "the model lacks", "faster", "the link forces rounds"
             yield f"loss {self.loss:.2f}, alone {loss_of_one_machine(scenario.steps):.2f}", bool(self.warned(*reasons))
