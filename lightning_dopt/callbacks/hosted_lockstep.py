@@ -33,6 +33,7 @@ class LockstepCheck(Callback):
         self._first_samples: str | None = None
         self._epochs = 0
         self._patches = ExitStack()
+        self._samples.training.switch(True)  # workers read ahead before the first epoch
         self._samples.attach(trainer, self._patches)
         wrap(self._patches, trainer.strategy, "on_train_end", self._after_last_hooks)
 

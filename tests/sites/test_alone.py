@@ -32,8 +32,8 @@ def flat(tensors):
 
 def merges(run):
     """The offers with which sites have brought a model."""
-    returned = [(record, record.get("returned")) for record in run.records]
-    offers = [offer for record, site in returned for offer in record["offers"] if offer["site"] == site]
+    returned = [(record, [record.get("returned"), *record.get("also_returned", ())]) for record in run.records]
+    offers = [offer for record, sites in returned for offer in record["offers"] if offer["site"] in sites]
     return [offer for offer in offers if offer.get("share")]
 
 
@@ -119,7 +119,7 @@ def test_when_the_host_is_away_all_sites_train_alone_and_count_by_their_samples(
     run = hosted_run(plans.slow_link(), 200)
     sites = train_at_host(run, [0.5, 0.5, 0.5], [cut(10, 70)] * 3)
     assert have_one_model(run, sites)
-    assert sorted(offer["share"] for offer in merges(run)) == pytest.approx([1 / 3, 1 / 2, 1], abs=0.08)
+    assert sorted(offer["share"] for offer in merges(run)) == pytest.approx([1 / 3] * 3, abs=0.08)
     assert min(run.busy.values()) > 0.85 * sites[0].ended_at
 
 

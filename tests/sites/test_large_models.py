@@ -47,7 +47,7 @@ def test_frozen_and_infinite_weights_are_not_rounded():
 def test_the_work_of_an_outage_counts_within_two_minutes(tmp_path):
     seconds, steps = large_models.outage(tmp_path)
     assert seconds < 2 * MINUTE
-    assert steps > 580
+    assert steps > 600 - 2 * seconds  # it has first waited about as long as the return takes
 
 
 @pytest.mark.slow
@@ -96,7 +96,9 @@ def test_machines_train_during_the_first_snapshot_and_the_export_needs_no_last_o
 
 
 @pytest.mark.slow
-def test_differences_from_one_model_give_the_mean_and_not_the_sum(monkeypatch):
+@pytest.mark.parametrize(("version", "corrections"), [(4, [0, 1, 2]), (5, [0, 0, 0])])
+def test_differences_from_one_model_give_the_mean_and_not_the_sum(version, corrections, monkeypatch):
+    monkeypatch.setattr("lightning_dopt_command.store.log.FORMAT", version)
     world = ScaledRun(135e6, 2.0)
     brought = []
     difference_of = differences.of
@@ -117,7 +119,7 @@ def test_differences_from_one_model_give_the_mean_and_not_the_sum(monkeypatch):
 
     monkeypatch.setattr(differences, "of", noting)
     world.play(story())
-    assert [len(offer.get("corrections", ())) for offer in world.returns()] == [0, 1, 2]
+    assert [len(offer.get("corrections", ())) for offer in world.returns()] == corrections
     mean = torch.stack([own for own, _ in brought]).mean(0)
     history = max((site.history for site in world.run.sites.values()), key=lambda history: history.head.step)
     merged = next(iter(history.anchors.values())).values

@@ -9,7 +9,7 @@ from weakref import WeakSet
 
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, get_worker_info
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from lightning_dopt._utils.patch import wrap
 from lightning_dopt.checkpoints.resumable_loader import unwrapped
@@ -98,6 +98,8 @@ class SampleWatch:
             loader = unwrapped(processed)
             if isinstance(loader, DataLoader) and loader.batch_sampler is not None:
                 hashes = self.validation if trainer.validating or trainer.sanity_checking else self.training
+                if hashes is self.training and isinstance(loader.dataset, IterableDataset):
+                    hashes.switch(True)  # Lightning reads a batch of a stream before training begins
                 if loader.num_workers:
                     hashes.memory.share_memory_()  # type: ignore[no-untyped-call]
                 _unwatch(loader)
