@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from lightning_dopt.outer.pooled import long_rounds_warning
 from lightning_dopt.sync import payoff
-from lightning_dopt.sync.ladder import FRAGMENTS
+from lightning_dopt.sync.ladder import FRAGMENTS, INTERVALS
 from lightning_dopt_command.store import verdicts
 from lightning_dopt_command.store.client import Client, now
 from lightning_dopt_command.store.log import Offer, Record
@@ -114,9 +114,13 @@ class LineNotice:
         helpful = estimate.helpful()
         # An outage slows a single round.
         self._in_a_row = {each.name: self._in_a_row.get(each.name, 0) + 1 for each in machines if each not in helpful}
+        # Machines that fall behind for good judge no further round.
+        is_overloaded = estimate.is_full and estimate.of(machines).quarter.seconds > INTERVALS[-1] * record.step_seconds
+        if is_overloaded:
+            self._in_a_row = dict.fromkeys(self._in_a_row, RECORDS)
         for machine in machines:
             # A full host is the fault of no single machine, so only the surplus ones and the host hear of it.
-            is_of_interest = machine.number == member.number or not estimate.is_full
+            is_of_interest = machine.number == member.number or is_overloaded or not estimate.is_full
             if is_of_interest and self._in_a_row.get(machine.name) == RECORDS and machine.name not in self._named:
                 self._named.add(machine.name)
                 member.client.warn(f"step {record.reached}: {estimate.harm(machine, helpful)}")

@@ -267,6 +267,7 @@ class Offline(Mode):
             # The changes that the site has sent are still in its live weights.
             for each in pending:
                 site.live.give_back([anchors[fragment] for fragment in each.fragments], each.work, each.sent or {})
+                site.standing.kept_alone.add(each.step)
         if not site.ended:
             site.client.warn(
                 f"step {site.step}: {site.client.store.url} is unreachable; this machine keeps training on its own"

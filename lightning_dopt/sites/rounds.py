@@ -50,6 +50,8 @@ class PendingRound:
     """``None`` if the offer was made ahead of its round, and then withdrawn."""
     still: tuple[int, ...] = ()
     """See :attr:`Offer.still`."""
+    step: int = -1
+    """That of the offer, if it has a change."""
 
 
 class StoreRounds:
@@ -158,7 +160,7 @@ class StoreRounds:
             await self.freezing.follow_run()
             offer = replace(offer, adds=self.freezing.can_add(may_wait=not self.pending))
         offer = self.sender.with_features(offer, fragments)
-        self.pending.append(PendingRound(fragments, work, sent, self._start(offer, values), offer.still))
+        self.pending.append(PendingRound(fragments, work, sent, self._start(offer, values), offer.still, offer.step))
 
     async def _own_steps(self, due: Round) -> None:
         in_flight = {fragment for pending in self.pending for fragment in pending.fragments}

@@ -130,7 +130,7 @@ class OfferSender:
         # A second upload would make both too late.
         is_uploading = self._upload is not None and not self._upload.done()
         if offer.samples and (is_too_old or is_uploading):
-            self.standing.drop(offer.samples)
+            self.standing.drop(offer)
             offer = replace(offer, samples=0.0)
 
         messages = Messages()

@@ -35,6 +35,8 @@ class Standing:
         """Samples of the missed offers."""
         self.dropped_alone = 0.0
         """Samples that the site has trained alone, and could not bring back."""
+        self.kept_alone: set[int] = set()
+        """The steps of offers that an outage has interrupted. Their changes return with the site's model."""
         self._open: dict[int, Offer] = {}
         """The offers that a record may still count, by step."""
         self.spoiled = False
@@ -149,17 +151,19 @@ class Standing:
     def _close(self, step: int, counted: bool, late: bool) -> None:
         offer = self._open.pop(step)
         if not counted:
-            self.drop(offer.samples, late)
+            self.drop(offer, late)
             return
         self.counted += 1
         self._misses_in_a_row = 0
         if late:
             self.late += 1
 
-    def drop(self, samples: float, late: bool = True) -> None:
+    def drop(self, offer: Offer, late: bool = True) -> None:
         """Count training that no record includes."""
+        if offer.step in self.kept_alone:
+            return
         self.missed += 1
-        self.dropped += samples
+        self.dropped += offer.samples
         self._misses_in_a_row += 1
         # The warning comes after 3, 6, 12, ... misses.
         multiple, rest = divmod(self._misses_in_a_row, MISSES)

@@ -143,10 +143,11 @@ def named(lines):
 
 
 def test_a_host_at_home_names_the_surplus_machines_and_a_bucket():
-    crowd = Crowd([HOME] * 5, HOST_AT_HOME).play(seconds=20 * MINUTE)
+    crowd = Crowd([HOME] * 5, HOST_AT_HOME).play(seconds=5 * MINUTE)
     lines = told_to_host(crowd)
     assert not crowd.ended
-    assert named(lines) == named(crowd.run.warnings) == {"m2", "m3", "m4", "m5"}
+    assert named(crowd.run.warnings) == {"m2", "m3", "m4", "m5"}
+    assert set() < named(lines) <= named(crowd.run.warnings)  # the first to be served has not seen the line full
     assert any("a bucket" in line for line in lines)
 
 

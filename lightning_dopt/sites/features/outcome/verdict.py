@@ -21,7 +21,7 @@ LEAST_OF_NEW_DATA = 0.7
 MANY_EPOCHS = 10
 LEAK, FEWEST_LEAKED = 0.05, 3
 """The share and the number of another machine's validation samples from which training on them is reported."""
-STALLED, LEARNED = 0.9, 1 / 3
+STALLED, LEARNED = 2 / 3, 1 / 3
 """Shares of a machine's first loss: its data were not learned if it ends above the one, and were if it ends below the other."""
 LOCKSTEP = "`dopt host --machines N --lockstep` gives a script the ranks of DDP"
 _SAME_SPLIT = "call seed_everything before random_split, with the same seed and the same order of files on all machines"
