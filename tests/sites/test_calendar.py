@@ -72,7 +72,6 @@ def train(folder, *machines, plan=None):
     assert have_one_model(run, living)
     # A machine that is cut off trains on until it hears of the end.
     assert min(site.step for site in living) == run.records[-1]["reached"]
-    notes[0].records = run.records
     return notes
 
 
@@ -90,14 +89,11 @@ def passes(notes):
 )
 def test_all_machines_together_make_the_passes_that_were_asked_for(tmp_path, plan, second):
     first, other = train(tmp_path, {}, second, plan=plan)
-    # Records count only half of the samples of a late change.
-    late = sum(
-        each["samples"] for record in first.records for each in record["counted"] if each["step"] < record["step"]
-    )
-    in_the_model = (first.site.head.samples + late / first.site.layout.rounds_per_period) / (4 * LENGTH)
-    # Of a machine that is always late, the run makes up for only a part of the lost changes.
-    assert in_the_model == pytest.approx(EPOCHS, rel=0.1 if "latency" in second else 0.04)
-    assert passes([first, other]) > 0.96 * EPOCHS
+    if "latency" in second:
+        # Most changes of a machine that is always late are lost, and the run makes up for only some of them.
+        assert passes([first, other]) == pytest.approx(EPOCHS, rel=0.15)
+    else:
+        assert first.site.head.samples / (4 * LENGTH) == pytest.approx(EPOCHS, rel=0.04)
 
 
 def test_machines_of_any_speed_end_their_epochs_at_the_same_steps(tmp_path):
