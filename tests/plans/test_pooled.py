@@ -183,6 +183,13 @@ def test_hosted_machines_take_the_steps_of_fixed_ranks(tmp_path, messages):
         torch.testing.assert_close(outcome.result, fixed, rtol=0, atol=1e-5)
 
 
+def test_fixed_ranks_say_once_that_the_optimizer_is_replaced(monkeypatch):
+    said = []
+    monkeypatch.setattr("lightning_dopt.strategies.base.driver.rank_zero_info", said.append)
+    trainer("pooled", devices=1, max_steps=12, max_epochs=-1).fit(Regressor(optimizer=adam), regression())
+    assert sum("replaces the update of AdamW" in line for line in said) == 1
+
+
 class Classifier(Regressor):
     def loss(self, batch):
         return nn.functional.cross_entropy(self.net(batch[0]), batch[1])

@@ -126,6 +126,7 @@ class LoopDriver:
         self.engine.shares_start = False  # the strategy shares the first weights, with the buffers
         self.padding = PaddingRows(self.module, self.engine)
         self._has_told_of_variates = False
+        self._has_told_of_pooling = False
         self._has_communicated = False
         self.copies = CopiesOfWeights(inner)
         self.writes: WrittenWeights = WrittenWeights(self.engine, self.index, self._on_write, self._watches)
@@ -338,7 +339,8 @@ class LoopDriver:
             engine.placement.notice = None
             say(f"[rank {engine.world.rank}] {notice}")
         name = "pooled" if engine.plan.pools else "slow_link"
-        if engine.traits.gradients is not None and engine.step == 1:
+        if engine.traits.gradients is not None and not self._has_told_of_pooling:
+            self._has_told_of_pooling = True
             rank_zero_info(engine.traits.gradients.notice)
         variates = engine.variates
         if variates is not None and variates.is_on and not (variates.is_forced or self._has_told_of_variates):
