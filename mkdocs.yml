@@ -57,6 +57,8 @@ plugins:
         guides/failures.md: methods/failures.md
         guides/launchers.md: guides/clusters.md
         guides/planner.md: guides/choose.md
+        measurements/planner.md: reference/planner.md
+        measurements/recipes.md: reference/recipes.md
         guides/trackers.md: guides/compare.md
         guides/two_machines.md: guides/clusters.md
         lightning.md: guides/add_to_project.md
@@ -237,8 +239,6 @@ nav:
           - Sharding and pipelines: measurements/model_parallel.md
           - Experts and degrees of sharding: measurements/experts.md
           - Recipes for your own data: measurements/finetuning.md
-          - Recipes: measurements/recipes.md
-          - Planner: measurements/planner.md
           - Shared bucket: measurements/shared_bucket.md
           - The host's port: measurements/port.md
           - Privacy: measurements/privacy.md

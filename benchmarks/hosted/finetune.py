@@ -30,20 +30,14 @@ JOB = [
 
 
 def table_of(found: demo.Comparison) -> tables.Table:
-    """Return all trainings, with the time in which each kind reaches the loss of the hosted pair."""
+    """Return the loss of each training by its length."""
     kinds = {"hosted": [found.hosted], "plain": found.plain, "outer": found.outer, "ddp": [found.ddp]}
-    times = {
-        "hosted": f"{found.hosted.seconds:.0f} s",
-        "plain": found.time_of(found.plain),
-        "outer": found.time_of(found.outer),
-    }
-    labels = demo.LABELS | {"ddp": "two machines with DDP, without the link"}
     rows = []
     for kind, trainings in kinds.items():
-        ends = "; ".join(f"{each.loss:.3f} after {each.steps} steps in {each.seconds:.0f} s" for each in trainings)
-        rows.append([labels[kind], times.get(kind), ends, f"{trainings[0].sent / 1e6:,.0f}"])
+        ends = "; ".join(f"{each.loss:.3f} after {each.steps} steps" for each in trainings)
+        rows.append([demo.LABELS[kind], ends, f"{trainings[0].sent / 1e6:,.0f}"])
     return tables.Table(
-        columns=["", "time to the hosted loss", "validation loss of each complete training", "MB sent by a machine"],
+        columns=["", "validation loss of each complete training", "MB sent by a machine"],
         rows=rows,
         command="python -m benchmarks.hosted.finetune",
         hardware=report.hardware(),

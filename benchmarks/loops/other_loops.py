@@ -160,7 +160,7 @@ def main() -> None:
     fields = table(runs)
     kept = {name: {key: run[key] for key in ("start", "sent")} for name, run in runs.items()}
     RESULTS.write_text(json.dumps(fields | {"runs": kept}, indent=1) + "\n")
-    tables.write([tables.DOCS / "measurements" / "other_loops.md"])
+    tables.write([tables.DOCS / "measurements" / "finetuning.md"])
     print(tables.table("other_loops").markdown())
 
 

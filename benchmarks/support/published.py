@@ -100,19 +100,6 @@ def lowrank() -> Table:
     return Table(["method", "learning rate", "validation loss"], rows, command, "CPU", THREE_SEEDS)
 
 
-def clapping_one_pass() -> Table:
-    """Compressed pipeline links in one pass over a text."""
-    rows = []
-    for name, runs in stored("clapping_one_pass")["runs"].items():
-        losses = [run["loss"] for run in runs]
-        seen, steps = (mean(run[key] for run in runs) for key in ("seen", "steps"))
-        rows.append(
-            [name, f"{mean(losses):.3f} ({min(losses):.3f} to {max(losses):.3f})", f"{100 * seen:.0f} %", round(steps)]
-        )
-    command = "dopt recipes run clapping --one-pass --lr 0.003 --p 0.5"
-    return Table(["link", "loss", "text seen", "steps"], rows, command, "CPU", "mean and range of three seeds")
-
-
 def _ratio(ratios: list[float]) -> str:
     return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 

@@ -142,6 +142,11 @@ def test_sources_name_pages_that_exist() -> None:
         for path in [*sources, ROOT / "Makefile"]
         for page in re.findall(r"\bdocs/[\w/]+\.md", path.read_text())
     ]
+    named += [
+        (path, f"docs/measurements/{page}")
+        for path in sources
+        for page in re.findall(r'"measurements" / "(\w+\.md)"', path.read_text())
+    ]
     assert named
     assert not [(str(path), page) for path, page in named if not (ROOT / page).exists()]
 
@@ -169,6 +174,19 @@ def test_every_extra_is_explained() -> None:
 
 def test_users_meet_no_commit_as_a_version() -> None:
     assert not [short(page) for page in [*PAGES, *ROOT.glob("*.md")] if COMMIT.search(page.read_text())]
+
+
+def test_each_release_has_a_date_and_begins_with_whom_its_corrections_affect() -> None:
+    releases = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1:]
+    assert releases
+    for release in releases:
+        if release.startswith("Unreleased"):
+            continue
+        assert re.match(r".+ \(\d{4}-\d\d-\d\d", release)
+        if "check your earlier results" in release:
+            first = release.split("\n### ")[1]
+            assert first.startswith("Fixed: check your earlier results")
+            assert not re.findall(r"^- (?!\*\*).*", first, re.MULTILINE)
 
 
 def test_every_page_is_in_the_menu() -> None:

@@ -33,7 +33,8 @@ def method_rows() -> dict[str, dict[str, str]]:
     for table in re.findall(r"(?:^\|.*\n)+", part, re.MULTILINE):
         lines = [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()]
         for row in lines[2:]:
-            rows.setdefault(row[0].strip("`"), {}).update(zip(lines[0], row, strict=True))
+            for name in row[0].split(", "):
+                rows.setdefault(name.strip("`"), {}).update(zip(lines[0], row, strict=True))
     return rows
 
 

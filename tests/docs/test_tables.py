@@ -1,6 +1,7 @@
 """Tables of measurements are drawn from stored results, and none is stale."""
 
 import json
+import re
 
 import pytest
 
@@ -21,6 +22,15 @@ def test_no_table_is_stale(page):
 def test_no_measurement_is_typed_into_its_page(page):
     if page.stem not in ("index", "gpu"):  # a list of pages; written by `make gpu` from its own file
         assert "\n|" not in tables.MARKED.sub("", page.read_text())
+
+
+def test_each_verdict_leads_to_its_figures():
+    page = (tables.DOCS / "claims.md").read_text()
+    verdicts = [line.split(" | ")[-1] for line in page.splitlines() if line.startswith("| ")]
+    assert len(verdicts) > 70
+    for verdict in set(verdicts) - {"verdict |"}:
+        stored = [tables.table(name) for name in re.findall(r"`(\w+/\w+)`", verdict)]
+        assert stored or "](measurements/" in verdict, verdict
 
 
 def test_a_table_follows_its_file(tmp_path, monkeypatch):

@@ -38,9 +38,6 @@ def _section(title, head, rows, text=""):
 
 
 def tables():
-    modules = [
-        (_code(old), _code(new)) for old, new in table.MODULES.items() if new and not old.startswith(("local.", "_"))
-    ]
     names = [
         (_code(f"{row.modules[0]}.{row.name}"), _advice(row.advice) or _code(row.target.replace(":", ".")))
         for row in table.NAMES
@@ -70,13 +67,6 @@ def tables():
                 ("short name", "folder"),
                 [(_code(old), _code(new)) for old, new in table.PACKAGES.items()],
                 "The short names work without a warning, also in YAML. Type checkers know only the folders.",
-            ),
-            _section(
-                "Modules",
-                ("earlier", "write"),
-                modules,
-                "Names are those inside `lightning_dopt`. The modules of `local` have moved with it. "
-                "Recipes for single papers are in `recipes.papers`, and can be named without `papers`.",
             ),
             _section("Classes and functions", ("earlier", "write"), names),
             _section(
