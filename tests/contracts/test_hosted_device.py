@@ -141,7 +141,9 @@ def peak(place, at_site):
     torch.ops.far.reset_peak()
     before, _ = torch.ops.far.memory()
     saver = ModelCheckpoint(every_n_train_steps=13)
-    place.trainer(strategy, max_steps=40, callbacks=[saver]).fit(module, [0] * 100)
+    # An offloaded stack has up to 1 MB, which is half of this model. With this limit it has one matrix, as in a large model.
+    with mock.patch("lightning_dopt.flat.stacks.ELEMENTS", 16 * 128 * 128):
+        place.trainer(strategy, max_steps=40, callbacks=[saver]).fit(module, [0] * 100)
     return (torch.ops.far.memory()[1] - before) / (4 * 128 * 128)
 
 
@@ -292,8 +294,8 @@ def uploads_to_shape(place):
     return {tuple(call.args[0].shape) for call in watched.to.call_args_list}
 
 
-def test_an_offloaded_machine_shapes_only_matrices_on_its_device(device):
-    assert device.run(uploads_to_shape, 1, DEVICE) == [{(16, 16)}]
+def test_an_offloaded_machine_uploads_its_layers_together_and_no_table(device):
+    assert device.run(uploads_to_shape, 1, DEVICE) == [{(2 * (16 * 16 + 16),)}]
 
 
 def short_of_memory(place):
