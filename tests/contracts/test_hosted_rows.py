@@ -66,6 +66,8 @@ def test_it_works_as_with_ddp(under_ddp, tmp_path, name):
     if name in OTHER_STEPS:
         assert seen["step"] in OTHER_STEPS[name]
         expected["step"] = seen["step"]
+    if name == "own_sampler":  # machines divide its order, of which each rank of DDP reads all
+        expected["step"] //= 2
     # Each machine validates and predicts all of its samples, and saves for a restart.
     if "predicted" in expected:
         expected["predicted"] *= 2

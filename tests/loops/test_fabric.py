@@ -127,9 +127,10 @@ def test_fabric_starts_the_ranks_and_says_that_the_run_was_not_finished(tmp_path
     assert len(list(tmp_path.glob("last.ckpt.replicas/*/*"))) == 2
 
 
-def test_options_of_ddp_are_refused():
-    with pytest.raises(TypeError, match=r"find_unused_parameters=.*no such option"):
-        dopt.FabricStrategy(find_unused_parameters=True)
+def test_options_of_ddp_are_accepted_and_unknown_ones_refused():
+    assert dopt.FabricStrategy(find_unused_parameters=True).plan == dopt.FabricStrategy().plan
+    with pytest.raises(TypeError, match=r"find_unused=.*no such option"):
+        dopt.FabricStrategy(find_unused=True)
 
 
 @pytest.mark.parametrize("name", dopt.strategies.NAMES)

@@ -19,7 +19,7 @@ from lightning_dopt.recipes.llm.finetune.data import EXAMPLE
 from lightning_dopt.recipes.llm.finetune.pretrained import Tokenization
 
 import lightning_dopt as dopt
-from lightning_dopt.cli import BadInputError, main
+from lightning_dopt.cli import main
 from tests.support import forked
 from tests.support.tiny_lm import CausalLM, TextData, finetune, save_chats, save_model, tokenizer, transformers
 from tests.support.trainer_tools import flat, on_ranks, trainer
@@ -216,19 +216,21 @@ def test_a_fit_follows_a_validation(llama: str, chats: str) -> None:
 
 
 @SPLIT_MODELS
-def test_models_that_cannot_be_trained_so_are_refused(gpt2: str, chats: str, tmp_path: Path) -> None:
+def test_a_model_that_is_not_causal_is_refused(tmp_path: Path) -> None:
     config = transformers.BertConfig(vocab_size=259, hidden_size=12, intermediate_size=8, num_hidden_layers=1)
     transformers.BertForMaskedLM(config).save_pretrained(tmp_path / "bert")
     tokenizer().save_pretrained(tmp_path / "bert")
     with pytest.raises(ValueError, match="would see the tokens that it predicts"):
         CausalLM(str(tmp_path / "bert"))
+
+
+def test_a_pipeline_finds_the_blocks_of_other_layouts(gpt2: str, chats: str, tmp_path: Path) -> None:
     sizes = {"vocab_size": 259, "hidden_size": 12, "ffn_dim": 8, "num_hidden_layers": 1}
     transformers.OPTForCausalLM(transformers.OPTConfig(**sizes)).save_pretrained(tmp_path / "opt")
     tokenizer().save_pretrained(tmp_path / "opt")
 
     def job(rank):
-        with pytest.raises(BadInputError, match="a pipeline cannot cut OPTForCausalLM"):
-            finetune(str(tmp_path / "opt"), chats, "pipeline", 2)
+        assert finetune(str(tmp_path / "opt"), chats, "pipeline", 2, max_steps=1).global_step == 1
         assert finetune(gpt2, chats, "pipeline", 2, {"lora": 2}, max_steps=1).global_step == 1
 
     on_ranks(job)
