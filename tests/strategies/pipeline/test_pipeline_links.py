@@ -169,15 +169,56 @@ def test_memory_does_not_grow_with_the_data_unlike_that_of_aqsgd() -> None:
     assert held(AQSGD(TOP), 9) == 9 * 8 * 16
 
 
-def test_another_shape_is_sent_densely() -> None:
-    for variant in ("FC", "FU"):
-        link = Clapping(variant, 0.5, TOP)  # type: ignore[arg-type]
-        ends: tuple[dict[int, Tensor], dict[int, Tensor]] = ({}, {})
-        for rows in (8, 8, 5):
-            x = torch.randn(rows, 16)
-            got, nbytes = send(link, x, *ends, MessageInfo(0, False))
-        assert got.equal(x)
-        assert nbytes == x.nbytes
+@pytest.mark.parametrize(("variant", "compresses"), [("FU", True), ("FC", False)])
+def test_another_shape_is_sent_densely_by_fu_and_in_earlier_runs(variant: Any, compresses: bool) -> None:
+    link = Clapping(variant, 0.5, TOP)
+    ends: tuple[dict[int, Tensor], dict[int, Tensor]] = ({}, {})
+    for rows in (8, 8, 5):
+        x = torch.randn(rows, 16)
+        got, nbytes = send(link, x, *ends, MessageInfo(0, False, compresses_new_shapes=compresses))
+    assert got.equal(x)
+    assert nbytes == x.nbytes
+
+
+def test_fc_compresses_another_shape_relative_to_zeros() -> None:
+    link = Clapping("FC", 0.5, Int4())
+    ends: tuple[dict[int, Tensor], dict[int, Tensor]] = ({}, {})
+    send(link, torch.randn(2, 8, 16), *ends, MessageInfo(0))
+    for length in (5, 9):
+        x = torch.randn(2, length, 16)
+        got, nbytes = send(link, x, *ends, MessageInfo(0))
+        assert got.equal(Int4().roundtrip(x))
+        assert nbytes == Int4().payload_bytes(x.shape)
+
+
+def test_aqsgd_remembers_a_sample_that_comes_with_other_padding() -> None:
+    link, info = AQSGD(Int4()), MessageInfo(0, True, torch.tensor([3, 4]))
+    ends: tuple[dict[int, Tensor], dict[int, Tensor]] = ({}, {})
+    x = torch.randn(2, 8, 16)
+    send(link, x[:, :6], *ends, info)
+    longer, nbytes = send(link, x, *ends, info)
+    assert nbytes == Int4().payload_bytes(x.shape)
+    assert longer[:, :6].equal(x[:, :6])
+    assert 0 < (longer - x).abs().max() < 0.5
+    assert send(link, x[:, :4], *ends, info)[0].equal(x[:, :4])
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_a_resumed_run_treats_new_shapes_as_it_began(is_earlier: bool) -> None:
+    def pipeline() -> SimulatedPipeline:
+        link = Clapping("FC", 0.5, Int4())
+        return SimulatedPipeline(cut(net(), 2), gpipe(2, 1), lambda y, _: y.square().mean(), activation_link=link)
+
+    first, resumed = pipeline(), pipeline()
+    first.step((torch.randn(8, 16),))
+    state = first.state_dict()
+    if is_earlier:
+        for rank in state.values():
+            del rank["compresses_new_shapes"]
+    resumed.load_state_dict(state)
+    resumed.step((torch.randn(6, 16),))
+    sent = resumed.runners[0].p2p.ledger.entry("activations").bytes
+    assert sent == (6 * 16 * 4 if is_earlier else Int4().payload_bytes((6, 16)))
 
 
 def test_aqsgd_is_its_recursion_by_sample() -> None:

@@ -6,6 +6,7 @@ import copy
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -21,10 +22,12 @@ from lightning_dopt.strategies.pipeline.runtime import (
     bitpipe,
     check,
     cut,
+    gaps,
     make_pipeline,
     make_program,
     torch_schedules,
 )
+from tests.support.clock import virtual_time
 
 pytestmark = pytest.mark.skipif(not torch_schedules.available("zbv"), reason="this torch is too old")
 DEEP = ("interleaved", "looped_bfs", "interleaved_zero_bubble", "zbv", "dualpipev")
@@ -313,3 +316,31 @@ def test_engine_is_torchs_where_it_can_be(ranks: Callable[..., list[Any]]) -> No
         ("bitpipe", "auto", True): "Pipeline",
         ("zbv", "auto", False): "Pipeline",
     }
+
+
+def _waiting_by_a_clock_of_calls(world: Any) -> tuple[float, float]:
+    """Each computation takes 100 seconds, and each wait for messages one."""
+    from torch.distributed.pipelining import schedules
+
+    with virtual_time(gaps) as clock:
+        stages = cut(net(), 2)
+        pipeline = TorchPipeline(stages, make_program("gpipe", 2, 2), loss)
+        pipeline.step(data(4))
+        stages[world.rank].register_forward_hook(lambda *_: clock.sleep(100))
+        next(stages[world.rank].parameters()).register_hook(lambda _: clock.sleep(100))
+        before, waits, wait = pipeline.ledger.stall_s, [], schedules._wait_batch_p2p
+
+        def timed(work: Any) -> None:
+            waits.append(clock.sleep(1))
+            wait(work)
+
+        with mock.patch.object(schedules, "_wait_batch_p2p", timed):
+            pipeline.step(data(4))
+    assert clock.now == 400 + len(waits)
+    return pipeline.ledger.stall_s - before, len(waits)
+
+
+def test_the_time_between_computations_counts_as_waiting(ranks: Callable[..., list[Any]]) -> None:
+    for waited, waits in ranks(_waiting_by_a_clock_of_calls, 2):
+        assert waits
+        assert waited == pytest.approx(waits, abs=0.9)  # the sum of the losses waits by the real clock

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 import torch
@@ -50,12 +50,14 @@ class MessageInfo:
         fresh: Whether the batch is a new one; ``False`` if it is that of the previous step.
         samples: The index in the data set of each sample of the micro-batch, shape (rows,), if known.
         seed: Seed for the codec, different for every message.
+        compresses_new_shapes: ``False`` in a run of an earlier release, which sends a tensor whole if its shape has changed.
     """
 
     microbatch: int
     fresh: bool = True
     samples: Tensor | None = None
     seed: int = 0
+    compresses_new_shapes: bool = field(default=True, kw_only=True)
 
 
 class Link(Part, ABC):
@@ -162,12 +164,11 @@ class Clapping(Link):
 
     Args:
         variant: ``"FU"``: the first message of a new batch is not compressed. ``"FC"``: it is compressed like all others,
-            relative to the buffer of the last batch.
+            relative to the buffer of the last batch, or to zeros if that had another shape.
         probability: Probability of a new batch, in (0, 1]; about 0.5 is suggested for ``"FU"``. ``"FC"`` needs a fine codec,
             or a probability near 0.03 and a small learning rate. It warns if its first message shows that it has neither.
         codec: The compressor.
-        init: The very first message, and the first after a change of shape: ``"dense"``, or with ``"FC"`` also ``"zero"``: it is
-            compressed relative to zeros.
+        init: The very first message: ``"dense"``, or with ``"FC"`` also ``"zero"``: it is compressed relative to zeros.
 
     Raises:
         ValueError: An argument out of range.
@@ -193,8 +194,13 @@ class Clapping(Link):
         return LazyLoader(loader, self.probability, seed)
 
     def _is_dense(self, shape: tuple[int, ...], memory: Memory, info: MessageInfo) -> bool:
-        known = info.microbatch in memory and tuple(memory[info.microbatch].shape) == tuple(shape)
-        return (self.variant == "FU" and info.fresh) or (not known and self.init == "dense")
+        held = memory.get(info.microbatch)
+        has_shape = held is not None and tuple(held.shape) == tuple(shape)
+        if self.variant == "FU":
+            return info.fresh or not has_shape
+        if has_shape or self.init == "zero":
+            return False
+        return held is None or not info.compresses_new_shapes
 
     def payload_bytes(self, spec: Spec, memory: Memory, info: MessageInfo) -> int:
         """Length of the codec's message, or of the tensor itself."""
@@ -245,7 +251,7 @@ class AQSGD(Link):
     The first message of a sample is not compressed, every later one is ``C(x - xh[sample])``. This needs the indices of the
     samples, and **memory for the activations of every sample of the data set** at both ends of every boundary. In a single
     epoch every message is a first one, and nothing is saved. The paper compresses the gradients of activations without a memory:
-    use ``Direct`` for those.
+    use ``Direct`` for those. If a sample comes back with other padding, its memory is cut or filled with zeros to fit.
 
     Args:
         codec: The compressor; it gets the rows of all known samples as one tensor.
@@ -267,7 +273,9 @@ class AQSGD(Link):
                 f"AQSGD: an activation of shape {tuple(shape)} must have one row for each of {len(ids)} samples"
             )
         row = tuple(shape[1:])
-        known = [k for k, i in enumerate(ids) if i in memory and tuple(memory[i].shape) == row]
+        known = [k for k, i in enumerate(ids) if i in memory]
+        if not info.compresses_new_shapes:
+            known = [k for k in known if tuple(memory[ids[k]].shape) == row]
         return sorted(set(range(len(ids))) - set(known)), known, ids
 
     def payload_bytes(self, spec: Spec, memory: Memory, info: MessageInfo) -> int:
@@ -282,7 +290,8 @@ class AQSGD(Link):
         new, known, ids = self._split(tuple(x.shape), memory, info)
         parts = [as_bytes(x[new])]
         if known:
-            parts.append(self.codec.encode(x[known] - torch.stack([memory[ids[k]] for k in known]), info.seed))
+            rows = torch.stack([_fitted(memory[ids[k]], x.shape[1:]) for k in known])
+            parts.append(self.codec.encode(x[known] - rows, info.seed))
         return torch.cat(parts)
 
     def decode(self, payload: Tensor, spec: Spec, memory: Memory, info: MessageInfo) -> Tensor:
@@ -292,12 +301,23 @@ class AQSGD(Link):
         value = torch.empty(spec.shape, dtype=wide(spec.dtype), device=spec.device)
         value[new] = _dense(payload[: dense.nbytes], dense).to(value.dtype)
         if known:
-            rows = torch.stack([memory[ids[k]] for k in known])
+            rows = torch.stack([_fitted(memory[ids[k]], spec.shape[1:]) for k in known])
             self.codec.decode_add(payload[dense.nbytes :], rows, _scale(self.codec, rows.shape), info.seed)
             value[known] = rows
         for k, i in enumerate(ids):
             memory[i] = value[k].clone()  # a view would keep the whole micro-batch alive
         return value.to(spec.dtype)
+
+
+def _fitted(held: Tensor, shape: tuple[int, ...]) -> Tensor:
+    """Cut a tensor at the end of each dimension, or fill it with zeros there."""
+    if tuple(held.shape) == tuple(shape):
+        return held
+    fitted = held.new_zeros(shape)
+    if held.dim() == len(shape):
+        shared = tuple(slice(min(sizes)) for sizes in zip(held.shape, shape, strict=True))
+        fitted[shared] = held[shared]
+    return fitted
 
 
 def _dense(payload: Tensor, spec: Spec) -> Tensor:

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
+from itertools import product
 from typing import Any
 
 import torch
@@ -18,6 +19,7 @@ from lightning_dopt.comm import SyncError
 from lightning_dopt.comm.point_to_point import no_answer
 from lightning_dopt.errors import RefusalError
 
+from .gaps import Gaps
 from .p2p import Comm, ProcessP2P
 from .pipeline import Pipeline, first_of
 from .program import Program
@@ -26,6 +28,8 @@ from .torch_schedules import ONE_STAGE, TORCH_SCHEDULES, torch_program, torch_sc
 
 KEPT = 4
 """Number of batch shapes for which torch's buffers are kept."""
+_COMPUTATIONS = ("forward_one_chunk", "backward_one_chunk", "backward_weight_one_chunk")
+"""The methods by which torch's schedules let a stage compute."""
 
 
 class TorchPipeline(Pipeline):
@@ -139,6 +143,9 @@ class _Engine:
             y = torch.zeros(1) if number == last else output.new_empty(output.shape).requires_grad_()
             part = _Part(self, number)
             made.append(PipelineStage(part, number, last + 1, given.device, x, y, group=runner.p2p.group))
+        self.gaps = Gaps(runner.p2p.ledger, given.device)
+        for stage, name in product(made, _COMPUTATIONS):
+            setattr(stage, name, self.gaps.computing()(getattr(stage, name)))
         kind = torch_schedule(program.name)
         # Losses are weighted already, so torch must not divide by the number of micro-batches.
         options = {"scale_grads": False} if "scale_grads" in inspect.signature(kind.__init__).parameters else {}
@@ -157,7 +164,8 @@ class _Engine:
         numbers = torch.arange(len(run.parts))
         target = numbers if self.last else None
         try:
-            self.schedule.step(*([numbers] if self.first else []), target=target, microbatch=numbers)
+            with self.gaps.step():
+                self.schedule.step(*([numbers] if self.first else []), target=target, microbatch=numbers)
         except Exception as error:
             if self.error is not None:
                 raise self.error from None
@@ -189,7 +197,8 @@ class _Engine:
         assert self.run is not None
         assert self.output is not None
         try:
-            loss = self.runner._loss_of(self.output, int(number), self.run)
+            with self.gaps.computing():
+                loss = self.runner._loss_of(self.output, int(number), self.run)
         except BaseException as error:
             self.error = error
             raise
