@@ -34,14 +34,14 @@ from .dataset import Split, collate
 from .examples import CausalMaker, Maker
 from .packing import Packs
 from .pretrained import Tokenization
-from .records import Columns, ColumnsError, Record
+from .records import USUAL_IN_FEW, Columns, ColumnsError, Record
 from .runs import another_run
 from .stored import Examples
 
 EXAMPLE = Path(__file__).with_name("chats.jsonl")
 """Model-written chats about this package."""
 CONTEXT = 1024
-_READER = 4
+_READER = 5
 """The version of the reader. Raise it when the same files may give other tokens: earlier runs then continue with a warning."""
 
 
@@ -323,6 +323,11 @@ class TextData(LightningDataModule):
         for split in splits:
             self.columns.used.update(split.examples.about["used"])
             self.columns.unused.update(split.examples.about["unused"])
+        for examples in {id(split.examples): split.examples for split in splits}.values():
+            rows = max(examples.about["used"].values(), default=0)
+            for doubt, count in examples.about["doubts"].items():
+                if doubt not in USUAL_IN_FEW or 2 * count > rows:
+                    warnings.warn(f"{self.path}: {count:,} row(s) {doubt}", stacklevel=1)
         if self.columns.unused:
             message = f"{self.path}: unused columns: {listed(map(repr, sorted(self.columns.unused)), 30)}"
             warnings.warn(f"{message}; choose the ones to train on with --data.columns", stacklevel=1)
@@ -376,7 +381,8 @@ class TextData(LightningDataModule):
             for file, state in _sizes_and_times(chosen).items():
                 if state != before[file]:
                     raise InputError(f"{file}: changed while it was being read; try again when it is complete")
-            return {"files": list(map(str, chosen)), "used": self.columns.used, "unused": self.columns.unused}
+            counts = {"used": self.columns.used, "unused": self.columns.unused, "doubts": self.columns.doubts}
+            return {"files": list(map(str, chosen)), **counts}
 
         def write(folder: Path) -> None:
             read = self._records if weights is None else weights.reader(chosen, self._records)

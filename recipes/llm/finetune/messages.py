@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from contextlib import suppress
 from typing import Any
 
@@ -22,6 +23,10 @@ _ROLES = {
     **dict.fromkeys(("system", "developer"), "system"),
     **dict.fromkeys(("tool", "function", "observation"), "tool"),
 }
+_PYTHON_MESSAGES = re.compile(r"\s*(array\()?\[?\s*\{'(role|from|speaker|content|value)':.*\}\s*(\].*)?", re.DOTALL)
+_PYTHON_ROLE = re.compile(rf"'({'|'.join(_ROLE_KEYS)})':\s*'({'|'.join(_ROLES)})'")
+AS_JSON = 'save the table with to_json(orient="records", lines=True) or to_parquet'
+"""The remedy for lists that pandas has turned into text."""
 
 
 class Number(float):
@@ -56,6 +61,12 @@ def is_chat(value: Any) -> bool:
     return isinstance(first, dict) and any(normalized(key) in _ROLE_KEYS for key in first)
 
 
+def refuse_python_messages(value: Any, column: str) -> None:
+    """Refuse messages that pandas has saved as text. numpy leaves out commas and entries there, so they are not parsed."""
+    if isinstance(value, str) and _PYTHON_MESSAGES.fullmatch(value) and _PYTHON_ROLE.search(value):
+        raise RefusalError(f"{column!r} has messages as Python prints them, {value[:40]!r}; {AS_JSON}")
+
+
 def as_text(value: Any, what: str) -> str:
     r"""Return a text with all its spaces, and with ``\n`` between its lines.
 
@@ -86,6 +97,7 @@ def as_list(value: Any, column: str) -> list[Any]:
     Raises:
         ValueError: the value is no list.
     """
+    refuse_python_messages(value, column)
     parsed = value
     if isinstance(value, str):
         try:

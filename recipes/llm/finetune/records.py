@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -10,7 +11,18 @@ from typing import Any
 from lightning_dopt.errors import RefusalError
 
 from ..._common.errors import InputError
-from .messages import Message, as_chat, as_list, as_messages, as_text, is_empty, normalized
+from . import preferences
+from .messages import (
+    AS_JSON,
+    Message,
+    as_chat,
+    as_list,
+    as_messages,
+    as_text,
+    is_empty,
+    normalized,
+    refuse_python_messages,
+)
 
 
 @dataclass(frozen=True)
@@ -54,6 +66,16 @@ _TEXTS = ("text", "content", "document", "body")
 _SYSTEMS = ("system", "system_prompt", "system_message")
 _HISTORIES = ("history", "chat_history")
 _TOOLS = ("tools", "functions")
+_PYTHON_LIST = re.compile(r"\[\{?'.*\]|\{'.*\}", re.DOTALL)
+_PRINTED = (
+    f"have an answer that looks like a list or a dictionary of Python; if pandas has turned it into text, {AS_JSON}"
+)
+_AS_JSON = (
+    "have an answer that is trained on as the JSON of messages; if that is not meant, write the prompt as messages, too"
+)
+_REPEATS = "have an answer that begins with its prompt; if the column has whole texts, pass only it in --data.columns"
+USUAL_IN_FEW = (_PRINTED, _AS_JSON, _REPEATS)
+"""Doubts that count only if they concern most rows."""
 
 
 class ColumnsError(InputError):
@@ -81,6 +103,8 @@ class Columns:
         """For each column, the rows that have taken its value."""
         self.unused: Counter[str] = Counter()
         """For each column, the rows that have a value in it and have not taken it."""
+        self.doubts: Counter[str] = Counter()
+        """The number of rows by what may not be meant in them. Each key continues "12 row(s)"."""
 
     @property
     def positions(self) -> list[int]:
@@ -125,18 +149,16 @@ class Columns:
         found = ", ".join(repr(name[:30]) for name in names[:8])
         if self.names is not None:
             return f"--data.columns names {', '.join(map(repr, self.names))}, but the columns are {found}"
-        if any("rejected" in normalized(name) for name in names):
-            return (
-                f"the columns are {found}; this recipe does not train on preferences: use TRL's DPOTrainer with "
-                "lightning_dopt.attach_trainer, or train on the chosen answers with --data.columns '[prompt,chosen]'"
-            )
+        if preferences.has_pairs(names):
+            prompt = _first_in((*_PROMPTS, *_CHATS, *_TEXTS), set(map(normalized, names)))
+            return f"the columns are {found}; {preferences.advice_for_pairs(names, prompt)}"
         return (
             f"the columns are {found}; expected 'messages', 'prompt' and 'completion', or 'text'; name yours with "
             "--data.columns '[PROMPT,ANSWER]' or '[TEXT]'"
         )
 
     def record(self, row: Any) -> Record | None:
-        """Convert a row; ``None`` if it is empty.
+        """Convert a row; ``None`` if it is empty, or if it rejects its own answer.
 
         Raises:
             ValueError: the cause, without the place.
@@ -152,9 +174,25 @@ class Columns:
         cells = _Cells(row)
         # A table with several kinds of rows has all columns in each row.
         record = self._record(cells, self.fit(cells.left) or self.fit(row))
+        is_answered = isinstance(record, Chat) and any(each["role"] == "assistant" for each in record.messages[-1:])
+        if self.names is None and preferences.has_pairs(cells.left):
+            if not is_answered:
+                raise ColumnsError(self.lacking(row))
+            self.doubts[preferences.UNUSED_PAIRS] += 1
+        is_rejected = is_answered and self._is_rejected(cells)
         self.used.update(cells.taken)
         self.unused.update(cells.left.keys() | cells.shadowed)
-        return record
+        return None if is_rejected else record
+
+    def _is_rejected(self, cells: _Cells) -> bool:
+        """Take the rating of a row's answer, if it has one."""
+        column = preferences.rating_column(cells.left)
+        if column is not None and preferences.is_bad(cells.take(column)):
+            self.doubts[preferences.left_out(column)] += 1
+            return True
+        if column := preferences.zero_column(cells.left):
+            self.doubts[preferences.maybe_bad(column)] += 1
+        return False
 
     def _record(self, cells: _Cells, chosen: list[str]) -> Record:
         column = chosen[0]
@@ -170,12 +208,12 @@ class Columns:
         lacks_answer = bool(messages) and messages[-1]["role"] != "assistant"
         answer = cells.first(_ANSWERS)
         if lacks_answer and answer and self.names is None:
-            messages = _context(messages) + _answers(cells.take(answer), answer, listed=True)
+            messages = self._answered(messages, cells.take(answer), answer, listed=True)
         return _whole_chat(cells, messages)
 
     def _pair(self, cells: _Cells, value: Any, prompt: str, answer: str) -> list[Message]:
         if earlier := as_chat(value):
-            return _context(earlier) + _answers(cells.take(answer), answer, listed=True)
+            return self._answered(earlier, cells.take(answer), answer, listed=True)
         more: list[str] = []
         if self.names is None:
             more += _CONTEXTS
@@ -184,7 +222,36 @@ class Columns:
         parts = [as_text(value, repr(prompt))]
         parts += [as_text(cells.take(name), repr(name)) for name in more]
         question = {"role": "user", "content": "\n\n".join(filter(None, parts))}
-        return [question, *_answers(cells.take(answer), answer, listed=False)]
+        return self._answered([question], cells.take(answer), answer, listed=False)
+
+    def _answered(self, prompt: list[Message], value: Any, column: str, listed: bool) -> list[Message]:
+        """Join a prompt and the cell of its answer, which may be the whole chat again.
+
+        A text counts as messages in JSON only if it has the prompt, or if the prompt is ``listed`` as messages, too.
+        """
+        is_message = isinstance(value, dict)
+        is_text = isinstance(value, str) and not listed
+        try:
+            messages = as_chat([value] if is_message else value)
+        except ValueError:
+            if not is_text:
+                raise
+            messages = None
+        if messages and (repeated := _repeated(prompt, messages)):
+            has_system = any(message["role"] == "system" for message in messages)
+            system = [message for message in prompt if message["role"] == "system" and not has_system]
+            return system + _context(messages[:repeated]) + messages[repeated:]
+        if messages and not is_text:
+            return _context(prompt) + messages
+        text = as_text(value, repr(column))
+        question = prompt[-1]["content"].strip()
+        if messages:
+            self.doubts[_AS_JSON] += 1
+        elif _PYTHON_LIST.fullmatch(text.strip()):
+            self.doubts[_PRINTED] += 1
+        elif question and text.lstrip().startswith(question) and text.strip() != question:
+            self.doubts[_REPEATS] += 1
+        return [*_context(prompt), {"role": "assistant", "content": text}]
 
 
 class _Cells:
@@ -204,6 +271,7 @@ class _Cells:
     def take(self, name: str) -> Any:
         if name in self.left:
             self.taken.append(name)
+            refuse_python_messages(self.left[name], name)
         return self.left.pop(name, None)
 
 
@@ -238,13 +306,17 @@ def _context(messages: list[Message]) -> list[Message]:
     return context
 
 
-def _answers(value: Any, column: str, listed: bool) -> list[Message]:
-    """Convert the cell of an answer. It may hold messages as JSON only if the prompt is ``listed`` as messages, too."""
-    if listed or not isinstance(value, str):
-        messages = as_chat(value)
-        if messages:
-            return messages
-    return [{"role": "assistant", "content": as_text(value, repr(column))}]
+def _repeated(prompt: list[Message], messages: list[Message]) -> int:
+    """Return the number of the first messages that only repeat a prompt; 0 if these messages continue it."""
+
+    def turns(chat: list[Message]) -> list[tuple[str, list[str]]]:
+        return [(message["role"], message["content"].split()) for message in chat if message["role"] != "system"]
+
+    asked = turns(prompt)
+    if not asked or not turns(messages) or turns(messages)[0][0] != "user":
+        return 0
+    # A prompt that is one text may be any of the questions of the chat.
+    return next((end for end in range(1, len(messages)) if turns(messages[:end])[-len(asked) :] == asked), 0)
 
 
 def _history(value: Any, column: str) -> list[Message]:

@@ -1,0 +1,60 @@
+"""Recognize rows of preference data. Their rejected answers must not be trained on."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from .messages import normalized
+
+_RATINGS = ("label", "kto_tag", "desirable", "is_desirable", "preferred", "accepted", "chosen", "is_chosen", "rating")
+_BAD = ("false", "no", "bad", "rejected", "undesirable", "thumbs_down")
+_GOOD = ("true", "yes", "good", "chosen", "accepted", "desirable", "thumbs_up")
+_TRL = "this recipe does not train on preferences: use TRL's {} with lightning_dopt.attach_trainer"
+
+
+def rating_column(cells: Mapping[str, Any]) -> str | None:
+    """Return the column that calls the answer of a row good or bad, as in the data of KTO."""
+    return next((name for name in _RATINGS if name in cells and _word(cells[name]) in (*_GOOD, *_BAD)), None)
+
+
+def is_bad(rating: Any) -> bool:
+    """Check whether the cell of a :func:`rating_column` rejects the answer."""
+    return _word(rating) in _BAD
+
+
+def zero_column(cells: Mapping[str, Any]) -> str | None:
+    """Return a column with 0 or -1, which may reject the answer or be the number of a class."""
+    return next((name for name in _RATINGS if name in cells and _word(cells[name]) in ("0", "-1")), None)
+
+
+def _word(value: Any) -> str:
+    return normalized(str(value)).removesuffix(".0") if isinstance(value, str | int | float) else ""
+
+
+def has_pairs(names: Iterable[str]) -> bool:
+    """Check for a column of rejected answers."""
+    return any("rejected" in normalized(name) for name in names)
+
+
+def advice_for_pairs(names: Iterable[str], prompt: str | None) -> str:
+    """Say what to do with chosen and rejected answers in these columns."""
+    chosen = next((name for name in map(normalized, names) if "chosen" in name and "score" not in name), "chosen")
+    columns = ",".join(filter(None, (prompt, chosen)))
+    return f"{_TRL.format('DPOTrainer')}, or train on the chosen answers with --data.columns '[{columns}]'"
+
+
+def left_out(column: str) -> str:
+    """Describe the rows with a bad rating."""
+    return f"are left out, since {column!r} marks their answers as undesirable; {_TRL.format('KTOTrainer')}"
+
+
+def maybe_bad(column: str) -> str:
+    """Describe the rows of a :func:`zero_column`."""
+    return (
+        f"are trained on, although {column!r} is 0 or -1; if these are preferences and that marks an undesirable answer, "
+        "write false instead"
+    )
+
+
+UNUSED_PAIRS = f"have a rejected answer, which is not used; {_TRL.format('DPOTrainer')}"

@@ -1,0 +1,99 @@
+"""Chats that come from preference data or from pandas are read as they are meant, or named."""
+
+from __future__ import annotations
+
+import json
+import warnings
+from pathlib import Path
+
+import pytest
+from lightning_dopt.recipes.llm.finetune.pretrained import Tokenization
+from lightning_dopt.recipes.llm.finetune.records import Columns
+
+from tests.support.tiny_lm import TextData, tokenizer
+
+SYSTEM = {"role": "system", "content": "Be brief."}
+ASKED = {"role": "user", "content": "Why?"}
+ANSWER = {"role": "assistant", "content": "Because."}
+EARLIER = [{"role": "user", "content": "Hello"}, {"role": "assistant", "content": "Hi"}]
+
+
+def warnings_about(rows: list[dict], folder: Path) -> tuple[str, int]:
+    file = folder / "rows.jsonl"
+    file.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        data = TextData(str(file), val_fraction=0.0)
+        data.preview(Tokenization("tiny", tokenizer()))
+    return " ".join(str(each.message) for each in caught), len(data.train)
+
+
+@pytest.mark.parametrize(
+    ("prompt", "chosen", "read"),
+    [
+        ("Why?", [ASKED, ANSWER], [ASKED, ANSWER]),
+        (" Why?\n", json.dumps([SYSTEM, ASKED, ANSWER]), [SYSTEM, ASKED, ANSWER]),
+        ([SYSTEM, ASKED], [ASKED, ANSWER], [SYSTEM, ASKED, ANSWER]),
+        ("Why?", [*EARLIER, ASKED, ANSWER], [EARLIER[0], EARLIER[1] | {"weight": 0}, ASKED, ANSWER]),
+        ("Hello", [*EARLIER, ASKED, ANSWER], [*EARLIER, ASKED, ANSWER]),
+        ([ASKED], ANSWER, [ASKED, ANSWER]),
+        ("Why?", [ANSWER, ASKED, ANSWER], [ASKED, ANSWER, ASKED, ANSWER]),
+    ],
+)
+def test_a_prompt_that_the_answer_repeats_counts_once(prompt, chosen, read) -> None:
+    assert Columns(["prompt", "chosen"]).record({"prompt": prompt, "chosen": chosen}).messages == read
+
+
+@pytest.mark.parametrize(
+    ("row", "advice"),
+    [
+        ({"question": "Why?", "chosen": "a", "rejected": "b"}, "[question,chosen]"),
+        ({"chosen": [ASKED, ANSWER], "rejected": [ASKED, ANSWER]}, "[chosen]"),
+        ({"conversations": [ASKED], "chosen": ANSWER, "rejected": ANSWER}, "[conversations,chosen]"),
+    ],
+)
+def test_the_advice_for_pairs_works(row: dict, advice: str) -> None:
+    with pytest.raises(ValueError, match="DPOTrainer") as refusal:
+        Columns(None).record(row)
+    assert f"'{advice}'" in str(refusal.value)
+    messages = Columns(advice.strip("[]").split(",")).record(row).messages
+    assert [message["role"] for message in messages] == ["user", "assistant"]
+
+
+@pytest.mark.parametrize(
+    ("column", "values", "kept", "said"),
+    [
+        ("label", (False, True), 4, "4 row(s) are left out"),
+        ("kto_tag", ("FALSE", "TRUE"), 4, "KTOTrainer"),
+        ("label", (0, 1), 8, "write false"),
+        ("rejected_response", ("No.", "No."), 8, "DPOTrainer"),
+    ],
+)
+def test_rated_answers(column: str, values: tuple, kept: int, said: str, tmp_path: Path) -> None:
+    rows = [{"prompt": f"Why {k}?", "completion": f"Because {k}.", column: values[k % 2]} for k in range(8)]
+    warned, examples = warnings_about(rows, tmp_path)
+    assert examples == kept
+    assert said in warned
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"prompt": str([ASKED]), "completion": str([ANSWER])},
+        {"prompt": "Why?", "completion": str(ANSWER)},
+        {"text": "[{'content': 'Why?', 'role': 'user'}\n {'content': 'Because.', 'role': 'assistant'}]"},
+        {"messages": str([ASKED, ANSWER])},
+    ],
+)
+def test_messages_as_python_prints_them_are_refused(row: dict) -> None:
+    with pytest.raises(ValueError, match="to_json"):
+        Columns(None).record(row)
+
+
+@pytest.mark.parametrize(
+    ("answer", "said"), [("['a', 'b']", "to_json"), ("Why? So.", "begins with"), (json.dumps([ANSWER]), "JSON of")]
+)
+def test_odd_answers_are_named_if_most_are_so(answer: str, said: str, tmp_path: Path) -> None:
+    odd, plain = ({"prompt": "Why?", "completion": text} for text in (answer, "So."))
+    assert said in warnings_about([odd, odd, plain], tmp_path)[0]
+    assert said not in warnings_about([odd, plain, plain], tmp_path)[0]
