@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -20,6 +19,7 @@ from lightning_dopt.files import first_line
 from lightning_dopt.files.terminal import printable
 from lightning_dopt.lowrank import saved
 from lightning_dopt.pretrained import causal_lm
+from lightning_dopt.pretrained.config_file import read_config
 
 NEW = "/new"
 _LABELS_SHOWN = 5
@@ -45,7 +45,7 @@ def load(name: str, options: Any) -> Callable[[str], None]:
         return Conversation(model.to(device), tokenizer, options)
     if options.base is not None:
         raise RefusalError(f"--base: is for adapters, and {options.model} is a whole model")
-    if folder.is_dir() and "pretrained_cfg" in json.loads((folder / "config.json").read_bytes()):
+    if folder.is_dir() and "pretrained_cfg" in read_config(folder):
         return _image_classifier(name, device)
     config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
     if any(kind.endswith("ForSequenceClassification") for kind in config.architectures or ()):

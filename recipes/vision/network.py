@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
@@ -12,6 +11,7 @@ from torch import nn
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.pretrained.config_file import read_config
 
 from .._common.classifier import places_in_head, reorder
 from .._common.wording import listed
@@ -22,6 +22,10 @@ def timm_name(name: str) -> str:
     if ":" in name:
         return name
     if Path(name, "config.json").expanduser().is_file():
+        if not isinstance(read_config(name).get("architecture"), str):
+            raise RefusalError(
+                f"--model.name {name}: its config.json names no 'architecture', so it is not a timm model"
+            )
         return f"local-dir:{Path(name).expanduser()}"
     bare = name.removeprefix("timm/")
     if "/" in bare:
@@ -38,7 +42,7 @@ def source_config(name: str) -> dict[str, Any]:
     """Return the ``config.json`` of a folder or a repository; nothing for one of timm's own names."""
     source, _, place = name.partition(":")
     if source == "local-dir":
-        return dict(json.loads(Path(place, "config.json").read_text(encoding="utf-8")))
+        return read_config(place)
     if source not in ("hf-hub", "hf_hub"):
         return {}
     settings, _, arguments = timm.models.load_model_config_from_hf(place)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -10,6 +9,7 @@ from typing import Any, NamedTuple
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import adapters
 from lightning_dopt.files import read_yaml
+from lightning_dopt.pretrained.config_file import read_config
 from lightning_dopt_command.store import places
 
 _PACKAGE = "lightning_dopt.recipes"
@@ -38,7 +38,7 @@ IMAGES = Kind(
     f"{_PACKAGE}.vision.finetune.Finetune",
     "PictureFolder",
     f"{_PACKAGE}.vision.inputs.ImageInputs",
-    ("batch_size", "ignore_labels"),
+    ("batch_size", "ignore_labels", "cache"),
 )
 TEXTS = Kind(
     "llm/classify",
@@ -61,7 +61,7 @@ def of_model(name: str) -> Kind:
     if _is_adapter(name):
         return LANGUAGE
     if os.path.isdir(name):
-        config = json.loads(Path(name, "config.json").read_bytes())
+        config = read_config(name)
     else:
         from transformers import PretrainedConfig
 

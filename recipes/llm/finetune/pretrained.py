@@ -21,6 +21,7 @@ import torch
 from lightning_dopt.files import first_line, read_text
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.pretrained import causal_lm
+from lightning_dopt.pretrained.config_file import read_config
 
 from ..._common.errors import InputError
 from ..._common.wording import listed
@@ -243,6 +244,8 @@ def check_folder(name: str) -> None:
                 f"`dopt export --merge {name} FOLDER`"
             )
         raise InputError(f"--model.name={name}: the folder has no config.json")
+    if os.path.isdir(name):
+        read_config(name)  # transformers fails with errors of many classes if it is damaged
 
 
 def _check_causal(name: str, config: Any) -> None:
