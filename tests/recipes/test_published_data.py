@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import torch
 from lightning_dopt.recipes._common.given_classes import spelled
+from lightning_dopt.recipes._common.labels import doubts
 from lightning_dopt.recipes.last_checkpoint import LastCheckpoint
 from lightning_dopt.recipes.llm.classify import LabeledTexts, TextClassifier, network
-from lightning_dopt.recipes.llm.classify.classes import doubts
 from lightning_dopt.recipes.llm.finetune import files
 from lightning_dopt.recipes.llm.finetune.chats import ChatTokens
 from lightning_dopt.recipes.llm.finetune.pretrained import Tokenization

@@ -21,6 +21,7 @@ from ..._common.classifier import build_network
 from ..._common.data_sharing import PAD, can_compare, gather
 from ..._common.errors import InputError
 from ..._common.given_classes import spelled
+from ..._common.labels import doubts, label_name
 from ..._common.wording import listed
 from ..finetune import files, preview, rows
 from ..finetune.data import TextData
@@ -28,9 +29,9 @@ from ..finetune.dataset import Split
 from ..finetune.examples import Maker
 from ..finetune.pretrained import Tokenization
 from ..finetune.stored import IGNORED, Example, Examples
-from .classes import EMPTY, agree, doubts
+from .classes import EMPTY, agree
 from .folders import by_folders
-from .records import LABELS, Labeled, LabeledColumns, label_name
+from .records import LABELS, Labeled, LabeledColumns
 
 _LONGEST_TOKEN = 100
 """Characters for each token of the context beyond which a text is not even tokenized."""

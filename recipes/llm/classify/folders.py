@@ -9,10 +9,11 @@ from pathlib import Path
 
 from lightning_dopt.files import FileError, lines, suffix
 
+from ..._common.labels import label_name
 from ..._common.splits import names_of_splits
 from ..._common.wording import listed
 from ..finetune.files import format_of
-from .records import LabeledColumns, label_name
+from .records import LabeledColumns
 
 _UNLABELED = ("unsup", "unlabeled", "unlabelled")
 

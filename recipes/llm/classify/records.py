@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import unicodedata
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from typing import Any
 from lightning_dopt.errors import RefusalError
 
 from ..._common.errors import InputError
+from ..._common.labels import as_number, label_name, single_label
 from ..finetune.messages import as_text, is_empty, normalized
 from ..finetune.records import Columns, ColumnsError
 
@@ -57,9 +57,6 @@ LABELS = (
     "is_duplicate",
     "quality",
 )
-_ENTRY = r"""(?:'[^']*'|"[^"]*"|-?[\d.]+)"""
-_LIST = re.compile(rf"\[\s*(?:{_ENTRY}(?:[,\s]+{_ENTRY})*\s*)?\]")
-"""A list in a cell of a table, as Python, numpy and JSON write it."""
 
 
 @dataclass(frozen=True)
@@ -155,32 +152,11 @@ class LabeledColumns(Columns):
         )
 
     def _label(self, value: Any, column: str) -> str:
-        if isinstance(value, str) and _LIST.fullmatch(value.strip()):
-            value = [entry.strip("'\"") for entry in re.findall(_ENTRY, value)]
-        if isinstance(value, list) and len(value) == 1:
-            (value,) = value
-        if isinstance(value, list) and value:
-            raise RefusalError(f"{column!r} has several labels, {str(value)[:60]}; each row must have one class")
+        value = single_label(value, column)
         if column in self._classes and isinstance(value, int):
             names = self._classes[column]
             return names[value] if 0 <= value < len(names) else ""  # -1 means that it has none
         name = label_name(as_text(value, repr(column)))
-        if re.fullmatch(r"-?0[.,]\d+", _as_number(name)):
+        if re.fullmatch(r"-?0[.,]\d+", as_number(name)):
             raise RefusalError(f"{column!r} has the fraction {name}; it must be the name or the number of a class")
         return name
-
-
-def label_name(text: str) -> str:
-    """Return one spelling for the labels that mean one class."""
-    name = unicodedata.normalize("NFC", " ".join(text.split()))
-    # pandas writes 1.0 in a column with an empty cell. 1.000 may be a thousand.
-    if whole := re.fullmatch(r"(-?\d+)([.,](0{1,2}|0{4,}))?", _as_number(name)):
-        return whole[1]
-    return name.lower() if name.lower() in ("true", "false") else name
-
-
-def _as_number(name: str) -> str:
-    number = unicodedata.normalize("NFKC", name)
-    if re.fullmatch(r"-?\d([.,]\d+)?[eE][+-]\d\d", number):  # as numpy.savetxt and spreadsheets write it
-        return f"{float(number.replace(',', '.')):f}"
-    return number

@@ -1,0 +1,102 @@
+"""The labels of texts and of images: their spelling, and what else than a class they may be."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections import Counter
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from lightning_dopt.errors import RefusalError
+
+from .placeholders import placeholder_doubts, placeholders
+from .wording import listed
+
+_NUMBER = re.compile(r"[-+]?\d+([.,]\d+)?([eE][-+]\d+)?%?")
+_ENTRY = r"""(?:'[^']*'|"[^"]*"|-?[\d.]+)"""
+_LIST = re.compile(rf"\[\s*(?:{_ENTRY}(?:[,\s]+{_ENTRY})*\s*)?\]")
+"""A list in a cell of a table, as Python, numpy and JSON write it."""
+_OWN_MODULE = "for that task, train your own LightningModule with any strategy"
+
+
+def label_name(text: str) -> str:
+    """Return one spelling for the labels that mean one class."""
+    name = unicodedata.normalize("NFC", " ".join(text.split()))
+    # pandas writes 1.0 in a column with an empty cell. 1.000 may be a thousand.
+    if whole := re.fullmatch(r"(-?\d+)([.,](0{1,2}|0{4,}))?", as_number(name)):
+        return whole[1]
+    return name.lower() if name.lower() in ("true", "false") else name
+
+
+def as_number(name: str) -> str:
+    """Return a number in plain digits without an exponent."""
+    number = unicodedata.normalize("NFKC", name)
+    if re.fullmatch(r"-?\d([.,]\d+)?[eE][+-]\d\d", number):  # as numpy.savetxt and spreadsheets write it
+        return f"{float(number.replace(',', '.')):f}"
+    return number
+
+
+def single_label(value: Any, column: str) -> Any:
+    """Return the only entry of a cell with a list, and any other cell as it is.
+
+    Raises:
+        ValueError: the list has several entries.
+    """
+    if isinstance(value, str) and _LIST.fullmatch(value.strip()):
+        value = [entry.strip("'\"") for entry in re.findall(_ENTRY, value)]
+    if isinstance(value, list) and len(value) == 1:
+        (value,) = value
+    if isinstance(value, list) and value:
+        raise RefusalError(f"{column!r} has several labels, {str(value)[:60]}; each row must have one class")
+    return value
+
+
+def in_order(classes: Collection[str]) -> list[str]:
+    """Sort classes, by their values if all are numbers."""
+    is_numbered = all(re.fullmatch(r"-?\d+", label) for label in classes)
+    return sorted(classes, key=(lambda label: (int(label), label)) if is_numbered else None)
+
+
+def doubts(classes: Sequence[str]) -> list[str]:
+    """Name the classes that may be something else. None is refused, since -1, ``NA`` and ``1.10`` can be real classes."""
+    numbers = [name for name in classes if _NUMBER.fullmatch(name)]
+    scores = [name for name in numbers if re.search("[.,%]", label_name(name))]
+    lists = sorted({*_separated(classes), *_spaced(classes)})
+    names = sorted(set(classes) - {*numbers, *lists, *placeholders(classes)})
+    kinds = {
+        f"they look like scores, and this recipe does not do regression ({_OWN_MODULE})": scores,
+        f"they look like lists, and a row can have only one label ({_OWN_MODULE})": lists,
+    }
+    if names and len(numbers) > 1:
+        kinds["they are names, while others are numbers"] = names
+    return placeholder_doubts(classes) + [
+        f"the label(s) {listed(map(repr, found))} are trained as classes, but {what}"
+        for what, found in kinds.items()
+        if found
+    ]
+
+
+def _separated(classes: Sequence[str]) -> list[str]:
+    """Return the labels such as ``billing, login``. Names have commas and slashes too, so other labels must share their parts."""
+    parts = {name: {part.strip(" '\"[](){}") for part in re.split(r"[,;|+/]", name)} - {""} for name in classes}
+    counts = Counter(part for own in parts.values() for part in own)
+    found = []
+    for name, own in parts.items():
+        is_shared = own & parts.keys() or all(counts[part] > 1 for part in own)
+        if len(own) > 1 and (is_shared or "|" in name or _LIST.fullmatch(name)):
+            found.append(name)
+    return found
+
+
+def _spaced(classes: Sequence[str]) -> list[str]:
+    """Return the labels such as ``0 5 16`` or ``haze water``, but not names of several words such as ``very good``."""
+    words = {name: frozenset(name.split()) for name in classes}
+    several = {name: own for name, own in words.items() if len(name.split()) > 1}
+    found = [name for name, own in several.items() if all(word in words or _NUMBER.fullmatch(word) for word in own)]
+    # Among tags, many labels are another one with a further word.
+    known = set(several.values())
+    extended = [name for name, own in several.items() if any(own - {word} in known for word in own)]
+    if len(extended) > 1 and 3 * len(extended) >= len(several):
+        return list(several)
+    return found
