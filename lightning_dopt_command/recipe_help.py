@@ -14,6 +14,7 @@ _OF_FIT = """\
   --trainer.max_epochs N            The length of the run; or --trainer.max_steps N
   --trainer.strategy NAME           A name from `dopt list`; --trainer.devices N sets the number of GPUs
   --name NAME                       Keep logs and checkpoints in runs/NAME
+  --allow_changes                   Resume the run with other options or another strategy
 --print_config shows all values, and `dopt fit --help` explains Lightning's options."""
 _MODEL = "  MODEL               a run such as runs/NAME or dopt_run, a checkpoint, an export, or OWNER/NAME on the hub"
 _SHARED = """\
