@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 from lightning_dopt._utils.checks import similar
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import adapters, export_checkpoint
 from lightning_dopt.sites.model import may_be_run
+from lightning_dopt_command.errors import BadInputError
 
 _HUB_NAME = re.compile(r"(?!runs/)\w[\w.-]*/[\w.-]+(?<!\.ckpt)")
 _IN_A_RUN = ("checkpoints/last.ckpt", "last.ckpt", "checkpoints/*.ckpt")
@@ -23,11 +26,25 @@ def checkpoint_of(source: str) -> str:
     folder = Path(os.path.expanduser(source))
     if not os.path.isdir(folder) or is_export(source) or may_be_run(source):
         return source
-    for pattern in _IN_A_RUN:
-        found = list(folder.glob(pattern))
-        if len(found) == 1:
-            return str(found[0])
+    # A logger gives each start of a recipe without a fixed checkpoint its own version.
+    versions = sorted(folder.glob("version_*"), key=lambda version: (len(version.name), version), reverse=True)
+    for place in (folder, *versions):
+        for pattern in _IN_A_RUN:
+            found = sorted(place.glob(pattern))
+            if len(found) == 1:
+                if place != folder and len(versions) > 1:
+                    _say_once(f"{source} has {len(versions)} versions; using {found[0]}")
+                return str(found[0])
+            if found:
+                raise BadInputError(
+                    f"{source}: has {len(found)} checkpoints and no last.ckpt; pass one, such as {found[-1]}"
+                )
     return source
+
+
+@cache
+def _say_once(line: str) -> None:
+    print(line, file=sys.stderr)
 
 
 def is_export(source: str) -> bool:

@@ -23,7 +23,7 @@ class Opening(Callback):
     """
 
     def __init__(self, strategy: Any) -> None:
-        self._strategy = _short_name(strategy)
+        self._strategy = short_name(strategy)
 
     def on_train_start(self, trainer: Any, pl_module: LightningModule) -> None:
         """Print the line."""
@@ -36,7 +36,7 @@ class Opening(Callback):
             print(f"Training {_weights(trainer)} with {strategy} on {_machines(trainer)}\n", end="", flush=True)
 
 
-def _short_name(strategy: Any) -> str:
+def short_name(strategy: Any) -> str:
     """Return the name that ``dopt list`` has for a strategy of a configuration, or else the name of its class."""
     if isinstance(strategy, str):
         return strategy

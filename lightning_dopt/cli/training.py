@@ -19,7 +19,7 @@ from lightning_dopt.callbacks.progress import Progress
 from lightning_dopt.callbacks.run_status import RunStatus
 from lightning_dopt.checkpoints.rank_files import RankFiles
 from lightning_dopt.checkpoints.whole_files import WholeFiles, refuse_changed
-from lightning_dopt.cli import experiment, names, trackers
+from lightning_dopt.cli import experiment, names, resuming, trackers
 from lightning_dopt.cli.advice import advice_as_options
 from lightning_dopt.cli.hints import hide_hints_about, is_of_recipe, without_hints
 from lightning_dopt.cli.opening import Opening
@@ -72,6 +72,7 @@ class DoptCLI(LightningCLI):
     """Whether a fit is a run, with progress and last lines."""
     _words: Sequence[str] = ()
     """The arguments as they were typed; none if they were given as a mapping."""
+    _allows_changes = False
 
     def init_parser(self, **kwargs: Any) -> LightningArgumentParser:
         """See ``LightningCLI``."""
@@ -96,6 +97,7 @@ class DoptCLI(LightningCLI):
         super().add_core_arguments_to_parser(parser)
         if self._is_own_command:
             experiment.add_name(parser)
+            resuming.add_flag(parser)
             trackers.add_track(parser)
 
     def parse_arguments(self, parser: LightningArgumentParser, args: Any) -> None:
@@ -111,11 +113,15 @@ class DoptCLI(LightningCLI):
                 raise BadInputError(with_typed_group(str(error), words)) from error
         if self._is_own_command:
             command = self.config.get("subcommand")
-            experiment.apply_name(self.config[command] if command else self.config)
+            config = self.config[command] if command else self.config
+            experiment.apply_name(config)
+            self._allows_changes = config.pop(resuming.FLAG, False)  # a saved configuration must not allow later ones
 
     @override
     def _parse_ckpt_path(self) -> None:
         """Refuse a damaged checkpoint. Recent versions of Lightning read it here, before any strategy can check it."""
+        given = self.config.get("fit.model")
+        given = given.clone() if hasattr(given, "init_args") else None
         try:
             super()._parse_ckpt_path()
         except Exception as error:
@@ -128,6 +134,9 @@ class DoptCLI(LightningCLI):
             if not zipfile.is_zipfile(path):
                 raise BadInputError(f"--ckpt_path={path}: is not a checkpoint") from error
             raise
+        if given is not None:
+            fit = self.config["fit"]
+            resuming.keep_given_options(given, fit.model, names.options(self._words), fit.ckpt_path)
 
     def instantiate_classes(self) -> None:
         """See ``LightningCLI``; reports errors of a configuration that type checks cannot find."""
@@ -197,6 +206,8 @@ class DoptCLI(LightningCLI):
             trainer.fit(**kwargs)
             return
         hide_hints_about(self.model, self._words)
+        if self._is_own_command:
+            self._prepare_resume()
         if type(trainer.strategy.checkpoint_io) is TorchCheckpointIO:  # which is silent if a save is denied
             trainer.strategy.checkpoint_io = WholeFiles()
         log = RunLog()
@@ -217,6 +228,14 @@ class DoptCLI(LightningCLI):
             if isinstance(error, MisconfigurationException) and is_of_recipe(self.model):  # an option is at fault
                 raise BadInputError(one_line(str(error))) from error
             raise
+
+    def _prepare_resume(self) -> None:
+        model: Any = self.model
+        if resuming.checks_resume(model):
+            model.command_options = resuming.command_options(self.config["fit"])
+            model.allow_changes = self._allows_changes
+        elif self._allows_changes:
+            raise BadInputError("--allow_changes: is only for the recipes that resume by default; remove it")
 
     def _reporting(self) -> Iterator[Callback]:
         """Yield the callbacks for ``dopt watch`` and for the tracker."""
@@ -269,8 +288,8 @@ def _follow_torchrun(trainer: Namespace) -> None:
 
 def _respect_precision(config: Namespace) -> None:
     """Keep a recipe from choosing bfloat16 if the user has chosen a precision. A module cannot tell 32 from the default."""
-    is_language_recipe = "recipes.llm." in str(config.get("model.class_path"))
-    chooses = is_language_recipe and config.get("model.init_args.bf16", False) is None
+    is_recipe = any(f"recipes.{kind}." in str(config.get("model.class_path")) for kind in ("llm", "vision"))
+    chooses = is_recipe and config.get("model.init_args.bf16", False) is None
     if chooses and config.trainer.precision is not None:
         config.model.init_args.bf16 = False
 

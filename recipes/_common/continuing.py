@@ -18,6 +18,11 @@ def continuing(sampler: PartitionSampler, trainer: Trainer | None, batch_size: i
     """Return a sampler for training that leaves out what the epoch has trained on, unless the strategy does that."""
     if trainer is None or isinstance(trainer.strategy, RankFiles):
         return sampler
+    return skipping_trained(sampler, trainer, batch_size)
+
+
+def skipping_trained(sampler: PartitionSampler, trainer: Trainer, batch_size: int) -> PartitionSampler:
+    """Return a sampler for training that leaves out what the epoch has trained on."""
     return _Continuing(sampler, trainer.fit_loop.epoch_loop.batch_progress, batch_size)
 
 

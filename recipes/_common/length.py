@@ -21,11 +21,13 @@ from lightning_dopt.tools import check_int
 
 from .data_sharing import can_compare
 from .errors import InputError
+from .resuming import Resume, another_run
 
 AVERAGING = ("WeightAveraging", "StochasticWeightAveraging")
 """Lightning's callbacks that copy the module in their ``setup``."""
 _OPTIMIZERS = "lightning_dopt.optimizer_classes"
 """Entry of a checkpoint with the classes of its optimizers and schedulers, under the class of its strategy."""
+_OF_OPTIMIZER = [f"--model.{name}" for name in ("lr", "head_lr_factor", "weight_decay", "optimizer", "opt", "warmup")]
 
 
 class WholeRun(LightningModule):
@@ -41,6 +43,13 @@ class WholeRun(LightningModule):
         default_epochs: The epochs of a run whose Trainer has neither ``max_epochs`` nor ``max_steps``.
         default_steps: Its optimizer steps.
     """
+
+    allow_changes = False
+    """Whether a fit may resume a run with other options, as far as its state fits them."""
+    command_options: dict[str, Any] | None = None
+    """Under ``dopt fit``: the options of the strategy, the Trainer and the optimizer."""
+    start_options = "--model.name"
+    """The options with which a new run starts from an export."""
 
     def __init__(self, default_epochs: int | None = None, default_steps: int | None = None) -> None:
         super().__init__()
@@ -61,6 +70,7 @@ class WholeRun(LightningModule):
         """The result of the last validation, under its step."""
         self._optimizer_classes: dict[str, list[str]] = {}
         self._resumed_optimizers: dict[str, list[str]] = {}
+        self.resume = Resume()
 
     @property
     @override
@@ -110,6 +120,7 @@ class WholeRun(LightningModule):
             if isinstance(module, Metric):
                 module.reset()
         self._refuse_other_optimizers()
+        self.resume.note_optimizers(self.trainer)
 
     def _refuse_other_optimizers(self) -> None:
         """Refuse to load the state of one optimizer into another, which Lightning would do next."""
@@ -122,10 +133,7 @@ class WholeRun(LightningModule):
         if self._places_of("StochasticWeightAveraging"):  # it removes the scheduler of a resumed run
             before = before[:1] + now[1:]
         if before != now:
-            raise InputError(
-                f"{self.trainer.ckpt_path} was trained with {' and '.join(before)}, not {' and '.join(now)}; "
-                "to start a new run, use a different --name"
-            )
+            raise another_run(trainer, f"{' and '.join(before)}, not {' and '.join(now)}")
 
     @override
     def on_train_batch_end(self, outputs: Any, batch: Any, batch_idx: int) -> None:
@@ -160,6 +168,7 @@ class WholeRun(LightningModule):
     @override
     def on_train_start(self) -> None:
         """Log the validation before training, unless this machine has joined a run that is further."""
+        self.resume.apply_changes(self.trainer)
         if self.initial_metrics and not self.trainer.global_step:
             self.trainer.callback_metrics.update({k: torch.tensor(v) for k, v in self.initial_metrics.items()})
             for logger in self.trainer.loggers:
@@ -237,8 +246,13 @@ class WholeRun(LightningModule):
         if trainer.optimizers and "lr" in trainer.optimizers[0].defaults:
             shown.setdefault("--model.lr", trainer.optimizers[0].defaults["lr"])
         shown["--trainer.strategy"] = type(trainer.strategy).__name__
-        shown["--trainer.precision"] = trainer.precision
+        shown["--trainer.precision"] = (
+            "bf16-mixed" if hasattr(self, "bf16") and self.bf16.is_used else trainer.precision
+        )
         shown["--trainer.accumulate_grad_batches"] = trainer.accumulate_grad_batches
+        shown |= self.resume.card_options(self)
+        if "--optimizer" in shown:  # it replaces these
+            shown = {option: value for option, value in shown.items() if option not in _OF_OPTIMIZER}
         metrics = {"0": self.initial_metrics} | self._last_metrics
         card: dict[str, Any] = {"task": task, "base": base, "options": shown}
         card["metrics"] = {step: values for step, values in metrics.items() if values}
@@ -249,14 +263,16 @@ class WholeRun(LightningModule):
     @override
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         checkpoint[_OPTIMIZERS] = self._optimizer_classes
+        self.resume.save(self, checkpoint)
 
     @override
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Take over the first and the last validation of the run."""
+        """Take over the first and the last validation of the run, and check that this fit may resume it."""
         self._last_metrics = dict(checkpoint.get(export.KEY, {}).get("card", {}).get("metrics", {}))
         self.initial_metrics = self._last_metrics.pop("0", {})
         if self._trainer is not None and self.trainer.state.fn == "fit":
             self._resumed_optimizers = dict(checkpoint.get(_OPTIMIZERS, {}))
+            self.resume.load(self, checkpoint)
         # With WeightAveraging, the classifiers of earlier releases saved an empty average.
         if checkpoint.get("current_model_state") and not checkpoint["state_dict"]:
             checkpoint["state_dict"] = checkpoint["current_model_state"]

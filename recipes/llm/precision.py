@@ -37,6 +37,11 @@ class Bfloat16:
             is_used = supports_bfloat16(device) and not _needs_float32(trainer)
         return device.type if is_used and trainer.precision == "32-true" else None
 
+    @property
+    def is_used(self) -> bool:
+        """Whether this fit computes in bfloat16."""
+        return self._device_type is not None
+
     def autocast(self) -> AbstractContextManager[Any]:
         """Return the context for a forward pass."""
         return _autocast(self._device_type)

@@ -66,6 +66,7 @@ class Pretraining(CausalLM):
     """
 
     _key = "lightning_dopt.llm_pretrain"
+    start_options = "--model.name with --model.pretrained true"
 
     def __init__(
         self,

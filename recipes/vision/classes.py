@@ -8,9 +8,10 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from .._common.errors import InputError
-from .._common.placeholders import placeholder_doubts
+from .._common.labels import doubts as label_doubts
+from .._common.labels import label_name
 from .._common.wording import listed
-from .folders import Picture
+from .images import Picture
 
 _FAR = 0.15
 """The share of its images by which a rank may differ from the mean of all ranks."""
@@ -87,7 +88,7 @@ def agree(ranks: Sequence[RankClasses], trains: bool) -> tuple[list[str], list[s
         advice = f"training spells it {near!r}; rename one" if near else "sort its images into the classes of training"
         raise InputError(f"only validation has the class {untrained[0]!r}: {advice}")
     if trains:
-        doubts += placeholder_doubts(sorted(trained))
+        doubts += [f"{doubt}; if that is intended, set --data.classes" for doubt in label_doubts(sorted(trained))]
     return sorted(trained), doubts
 
 
@@ -106,4 +107,4 @@ def shares_differ(ranks: Sequence[Mapping[str, int]]) -> bool:
 
 def _plain(label: str) -> str:
     """Return a name without case, and with one kind of gap between its words."""
-    return re.sub(r"(?<=[^\W\d])[\s_-]+(?=[^\W\d])", " ", label.strip().casefold())
+    return re.sub(r"(?<=[^\W\d])[\s_-]+(?=[^\W\d])", " ", label_name(label).casefold())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, Literal
 
 import torch
@@ -22,20 +22,26 @@ from lightning_dopt.lowrank.convert import conversions
 from lightning_dopt.lowrank.saved import create_timm
 from lightning_dopt.tools import check_choice, check_float, check_int
 
+from .._common import resuming
 from .._common.classifier import Classifier
 from .._common.data_sharing import on_every_rank
 from .._common.errors import InputError
 from .._common.length import AVERAGING
 from .._common.loss_log import log_loss
 from .._common.rates import planned_factor, rate_factor
+from ..llm.precision import Bfloat16
 from ..predictions import Inputs
-from . import network, optimizers
+from . import network, optimizers, speed
 from .ema import ModelEma
-from .pictures import IGNORED, PictureFolder
+from .loading import IGNORED
+from .pictures import PictureFolder
 from .reading import FULL_BITS
 
 _FROZEN = "lightning_dopt.frozen_statistics"
 """Entry of a checkpoint that says whether BatchNorm has kept its statistics."""
+_FIXED = ("pretrained", "seed", "optimizer", "opt", "opt_kwargs")
+"""The options that a run cannot change, besides those that shape the network."""
+_OF_NETWORK = ("name", "image_size", "model_args")
 
 
 class Finetune(Classifier):
@@ -69,9 +75,13 @@ class Finetune(Classifier):
         model_ema: Validate and save a moving average of the weights.
         model_ema_decay: The weight of the old average in each step.
         model_ema_warmup: Raise that decay gradually. Without this, a short run ends near its initial weights.
+        bf16: Compute in bfloat16 mixed precision; ``None`` does so on GPUs that support it.
+        channels_last: Keep weights and images in that layout; ``None`` does so on GPUs.
+        compile: Train with ``torch.compile`` on each block, so that gradients are still sent during the backward pass.
     """
 
     model: nn.Module
+    allow_changes = True  # scripts have always resumed this module with other options; `dopt fit` asks first
 
     def __init__(
         self,
@@ -99,10 +109,17 @@ class Finetune(Classifier):
         model_ema: bool = False,
         model_ema_decay: float = 0.9998,
         model_ema_warmup: bool = True,
+        bf16: bool | None = False,
+        channels_last: bool | None = False,
+        compile: bool = False,
     ) -> None:
         super().__init__(default_epochs)
         owner = type(self).__name__
-        self.save_hyperparameters()
+        self.save_hyperparameters(ignore=["bf16", "channels_last", "compile"])  # these follow the machine
+        self.bf16 = Bfloat16(bf16)
+        self._channels_last = channels_last
+        self._is_channels_last = False
+        self._compiles = compile
         self.name, self.model_args = network.timm_name(name), dict(model_args or {})
         self.pretrained, self.freeze_statistics = pretrained, freeze_statistics
         self._chooses = freeze_statistics is None
@@ -229,6 +246,9 @@ class Finetune(Classifier):
                 model = create()
         except (RuntimeError, TypeError, AssertionError, KeyError, OSError) as error:
             raise RefusalError(f"--model.name {self.name}: timm cannot load it: {error}") from error
+        self._is_channels_last = speed.uses_channels_last(self._channels_last, self._trainer)
+        if self._is_channels_last:
+            model.to(memory_format=torch.channels_last)
         self.model, self.label_names = model, list(classes)
         self._pretrained_cfg = config | {"num_classes": len(classes), "label_names": list(classes)}
         self.data_config = resolve_data_config(pretrained_cfg=config)
@@ -271,8 +291,18 @@ class Finetune(Classifier):
 
     def forward(self, images: Tensor) -> Tensor:
         """Logits, shape (B, classes), of images that are prepared as :attr:`data_config` says."""
-        logits: Tensor = self.model(images)
-        return logits
+        if self._is_channels_last:
+            images = images.contiguous(memory_format=torch.channels_last)
+        with self.bf16.autocast():
+            logits: Tensor = self.model(images)
+        return logits.float() if self.bf16.is_used else logits
+
+    def on_fit_start(self) -> None:
+        """Choose the precision and compile, now that a checkpoint has been loaded and the layers are final."""
+        super().on_fit_start()
+        self.bf16.choose(self.trainer)
+        if self._compiles:
+            speed.compile_blocks(self.model, self.trainer)
 
     def training_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> Tensor:
         """Mean cross-entropy of one batch."""
@@ -359,7 +389,8 @@ class Finetune(Classifier):
         super().on_save_checkpoint(checkpoint)
         if self._ema is not None:
             self._ema.add_to(checkpoint)
-        options = {name: value for name, value in self.hparams.items() if not name.startswith(("_", "default_"))}
+        self.bf16.save(checkpoint)
+        options = _options(self.hparams) | {"freeze_statistics": bool(self.freeze_statistics)}
         base = self.model.pretrained_cfg.get("hf_hub_id") or self.name  # type: ignore[union-attr, operator]
         card = self._card("image-classification", base if self.pretrained else None, options)
         checkpoint[KEY] = self._description() | {"card": card}
@@ -387,7 +418,10 @@ class Finetune(Classifier):
         source = trainer.ckpt_path if trainer is not None else "the checkpoint"
         if saved.get("kind") != "timm":
             raise InputError(f"{source} is not a checkpoint of vision/finetune")
+        if self.label_names and trainer is not None and trainer.state.fn == "fit":
+            self._compare_options(checkpoint)
         super().on_load_checkpoint(checkpoint)
+        self.bf16.load(checkpoint)
         bits = saved.get("bits", FULL_BITS)
         if self.label_names and bits != self.bits:
             rank_zero_warn(f"{source} was trained with --data.bits {bits}, and keeps that instead of {self.bits}")
@@ -403,10 +437,8 @@ class Finetune(Classifier):
             if not differ:
                 LowRank.restore(self, checkpoint)
                 return
-            if trainer is None or trainer.state.fn == "fit":
-                raise InputError(
-                    f"{source} comes from a different run, with {differ[0]}: to start a new run, use a different --name"
-                )
+            if trainer is None:
+                raise InputError(f"{source} comes from a different run, with {differ[0]}")
             if trainer.strategy.restore_checkpoint_after_setup:  # the network is sharded already
                 raise InputError(f"{source} has {differ[0]}: evaluate it with --trainer.strategy auto")
         self.name, self.model_args = saved["name"], saved["model_args"]
@@ -415,6 +447,21 @@ class Finetune(Classifier):
         pretrained = self.pretrained and not checkpoint["state_dict"]
         self._build(saved["label_names"], saved["in_chans"], pretrained, saved["pretrained_cfg"])
         LowRank.restore(self, checkpoint)
+
+    def _compare_options(self, checkpoint: dict[str, Any]) -> None:
+        resuming.compare(self.trainer, _essentials(checkpoint[KEY]), _essentials(self._description()))
+        stored = _options(checkpoint.get("hyper_parameters", {}))
+        now = _options(self.hparams)
+        # An earlier release lacked some options, and a run that has chosen its statistics keeps them.
+        names = [name for name in now if name in stored and name not in _OF_NETWORK]
+        if self._chooses or checkpoint.get(_FROZEN) == self.freeze_statistics:
+            names = [name for name in names if name != "freeze_statistics"]
+        before, after = ({f"--model.{name}": values[name] for name in names} for values in (stored, now))
+        resuming.compare(self.trainer, before, after, [f"--model.{name}" for name in names if name not in _FIXED])
+
+
+def _options(hparams: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in hparams.items() if not name.startswith(("_", "default_"))}
 
 
 def _essentials(description: dict[str, Any]) -> dict[str, Any]:

@@ -27,6 +27,9 @@ model:
     name: resnet18.a1_in1k
     image_size: null  # that of the pretrained model; 64 is affordable on a CPU
     lr: null  # 5.0e-4, for convolutional networks; transformers want 1.0e-4 or less
+    bf16: null  # mixed precision on GPUs that support bfloat16
+    channels_last: null  # on GPUs
+    compile: false  # true pays off in long runs
     default_epochs: 5  # unless the trainer has max_epochs or max_steps
     freeze_statistics: null  # BatchNorm keeps its pretrained statistics if machines have different classes
 data:

@@ -5,72 +5,53 @@ from __future__ import annotations
 import hashlib
 import os
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
-from itertools import groupby
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
+
+import numpy as np
 
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.files import walk
+from lightning_dopt.files import suffix, walk
 
+from .._common.labels import label_name
 from .._common.splits import split_of, split_of_path
 from .._common.wording import listed
 from . import layouts
+from .holdout import hold_out
+from .images import PackedImages, Picture, hash_of, select
 from .labels import Finder, LabelTable, Row, tables_among
-from .reading import FULL_BITS, Look, look, read
+from .reading import FULL_BITS, LOOK, SUFFIXES, Look, look, read
 
 __all__ = ["Folder", "Picture", "examine", "fingerprint", "hold_out", "read", "scan"]
 
-SUFFIXES = frozenset(
-    [
-        ".avif",
-        ".bmp",
-        ".gif",
-        ".heic",
-        ".heif",
-        ".jfif",
-        ".jp2",
-        ".jpe",
-        ".jpeg",
-        ".jpg",
-        ".pbm",
-        ".pgm",
-        ".png",
-        ".pnm",
-        ".ppm",
-        ".tif",
-        ".tiff",
-        ".webp",
-    ]
-)
 _SAMPLE = 100
 """About so many images stand for all, where reading all would take too long."""
 _DARK = 16
 """An image is nearly black if it stays below white divided by this."""
 
 
-@dataclass(frozen=True, order=True)
-class Picture:
-    """A file and its class."""
-
-    label: str
-    name: str
-    """The path below the folder of the data, spelled alike on all systems."""
-    file: str
-
-
 @dataclass
 class Folder:
-    """What a folder holds."""
+    """What a folder or a set of shards holds."""
 
-    splits: dict[str, list[Picture]] = field(default_factory=lambda: {"train": [], "val": [], "test": []})
+    splits: dict[str, Any] = field(default_factory=lambda: {"train": [], "val": [], "test": []})
+    """The images of each split: a list, or :class:`PackedImages`."""
     gray: bool = False
     """Whether all images are known to have one channel."""
     bits: int | None = None
     """The bits that the brightest of the images with more than 8 uses, if there are any."""
     tables: list[LabelTable] = field(default_factory=list)
     """Where the classes are from; none if they are from folders."""
+    classes_from: str | None = None
+    """The tables or shards with their columns, in words."""
+    looks: np.ndarray = field(default_factory=lambda: np.zeros(0, LOOK))
+    """The kind of each image."""
+    name_of_look: Callable[[int], str] = str
+    """Names the image at a place of ``looks``."""
     doubts: list[str] = field(default_factory=list)
     """What may not be meant."""
     left_out: dict[str, list[str]] = field(default_factory=dict)
@@ -80,13 +61,29 @@ class Folder:
         """Note a file that is not used."""
         self.left_out.setdefault(reason, []).append(str(file))
 
-    def skip_labels(self, labels: Sequence[str]) -> None:
+    def skip_labels(self, labels: Sequence[str], reason: str = "with a label of --data.ignore_labels") -> None:
         """Leave out the images with these labels."""
-        for images in self.splits.values():
-            for image in images:
-                if image.label in labels:
-                    self.leave_out("with a label of --data.ignore_labels", image.file)
-            images[:] = [image for image in images if image.label not in labels]
+        skipped = set(map(label_name, labels))
+        for split, images in self.splits.items() if skipped else ():
+            names = {label for label in {image.label for image in images} if label_name(label) in skipped}
+            chosen = np.fromiter((image.label in names for image in images), bool, len(images))
+            for image in select(images, chosen):
+                self.leave_out(reason, image.file)
+            self.splits[split] = select(images, ~chosen)
+
+    def unify_labels(self, given: Sequence[str]) -> None:
+        """Give one name to the labels of tables that mean one class, such as ``1`` and ``1.0``, unless each is ``given``."""
+        spellings = defaultdict(list)
+        for label in sorted({image.label for images in self.splits.values() for image in images}.difference(given)):
+            spellings[label_name(label)].append(label)
+        chosen = {name: own[0] if len(own) == 1 else name for name, own in spellings.items()}
+        chosen |= {label_name(label): label for label in given}
+        renamed = {label: chosen[name] for name, own in spellings.items() for label in own if label != chosen[name]}
+        for split, images in self.splits.items() if renamed else ():
+            if isinstance(images, PackedImages):
+                images.labels = [renamed.get(label, label) for label in images.labels]
+            else:
+                self.splits[split] = sorted(replace(each, label=renamed.get(each.label, each.label)) for each in images)
 
     def keep_for_testing(self) -> None:
         """Keep one split as the test split: that one, or else the validation split, or else all images."""
@@ -111,7 +108,8 @@ def scan(
         ValueError: no such folder, no image with a class, or a table that cannot be used.
     """
     if not root.is_dir():
-        raise RefusalError(f"--data.path {root}: {'not a' if root.exists() else 'no such'} folder")
+        cause = "not a folder, a parquet file or a tar shard" if root.exists() else "no such folder"
+        raise RefusalError(f"--data.path {root}: {cause}")
     files, others = {}, []
     for file in walk(root):
         if file.suffix.lower() in SUFFIXES:
@@ -119,28 +117,37 @@ def scan(
         else:
             others.append(file)
     places = layouts.places([name.split("/")[:-1] for name in files], classes)
-    tables = tables_among([file for file in others if len(file.relative_to(root).parts) <= 2], columns)
+    metadata = [file for file in others if file.stem.lower() == "metadata" and suffix(file) in (".jsonl", ".parquet")]
+    tables = tables_among(sorted({*metadata, *(file for file in others if _is_near(file, root))}), columns)
+    has_classes = len({label for split, label in places if split == "train"} - {None}) > 1
     folder = Folder()
     if labels is not None:
         folder.tables = [LabelTable(Path(labels).expanduser(), columns)]
     elif columns is not None and not tables:
-        raise RefusalError(
-            f"--data.columns={list(columns)}: no CSV file in {root} has them; name one with --data.labels"
-        )
-    elif columns is not None or len({label for split, label in places if split == "train"} - {None}) < 2:
+        raise RefusalError(f"--data.columns={list(columns)}: no table in {root} has them; name one with --data.labels")
+    elif columns is not None or not has_classes:
         folder.tables = tables
+        # These files are meant to have the labels, so their faults are reported.
+        for file in sorted(set(metadata).difference(table.file for table in tables)):
+            if not tables or split_of_path(file.relative_to(root).parts[:-1]) != "test":
+                LabelTable(file, columns)
     if folder.tables:
         _by_tables(folder, root, files)
+        folder.classes_from = listed(f"{table.file} ({', '.join(table.used)})" for table in folder.tables)
     else:
         _by_folders(folder, files, places, classes)
     used = {table.file.resolve() for table in folder.tables}
+    with_labels = {table.file for table in tables}
     for file in (file for file in others if file.resolve() not in used):
-        has_labels = any(table.file == file for table in tables)
-        folder.leave_out("with labels (--data.labels)" if has_labels else "without an image extension", file)
+        folder.leave_out("with labels (--data.labels)" if file in with_labels else "without an image extension", file)
     for pictures in folder.splits.values():
         pictures.sort()
     _refuse_empty(folder, root)
     return folder
+
+
+def _is_near(file: Path, root: Path) -> bool:
+    return len(file.relative_to(root).parts) <= 2
 
 
 def _name(path: Path, root: Path) -> str:
@@ -174,7 +181,7 @@ def _by_tables(folder: Folder, root: Path, files: Mapping[str, Path]) -> None:
                 folder.leave_out("that are listed in a table but do not exist", f"{row.file} ({row.place})")
             elif row.label:
                 first = found.setdefault(name, row)
-                if first.label != row.label or len({first.split, row.split} - {None}) > 1:
+                if label_name(first.label) != label_name(row.label) or len({first.split, row.split} - {None}) > 1:
                     raise RefusalError(f"{row.place}: {name} has a different class or split in {first.place}")
                 found[name] = row if row.split else first
         if table.unused:
@@ -192,7 +199,7 @@ def _refuse_empty(folder: Folder, root: Path) -> None:
         others = "".join(f"; {len(files)} file(s) {why}, such as {files[0]}" for why, files in folder.left_out.items())
         raise RefusalError(
             f"--data.path {root}: no images in subfolders of classes, such as {root / 'cat' / '1.jpg'}, or with a class in "
-            f"a table (--data.labels){others}"
+            f"a table (--data.labels), and no parquet files or tar shards{others}"
         )
 
 
@@ -225,38 +232,47 @@ def examine(folder: Folder, root: Path, check: bool, bits: int | None = None) ->
             if isinstance(result, ValueError):
                 folder.leave_out("that cannot be read", result)
         folder.splits = {name: [picture for picture in own if picture in looks] for name, own in folder.splits.items()}
-        folder.gray = {seen.channels for seen in looks.values()} == {1}
         _refuse_empty(folder, root)
-    if deep := [seen.brightest for seen in looks.values() if seen.deep]:
-        folder.bits = min(max(8, max(deep).bit_length()), FULL_BITS)
-    white = {True: 2 ** (bits or folder.bits or FULL_BITS), False: 256}
-    dark = [picture for picture, seen in looks.items() if seen.brightest * _DARK < white[seen.deep]]
-    if len(dark) * 10 > len(looks):
-        folder.doubts.append(
-            f"{len(dark)} of {len(looks)} images are nearly black, such as {dark[0].file}: if they use fewer bits than they "
-            "store, set --data.bits for gray ones, and save colored ones with 8 bits"
-        )
+    folder.looks = np.array([tuple(seen) for seen in looks.values()], LOOK)
+    folder.name_of_look = [picture.file for picture in looks].__getitem__
+    note_looks(folder, check, bits)
 
 
-def hold_out(pictures: Sequence[Picture], fraction: float, seed: int) -> tuple[list[Picture], list[Picture]]:
-    """Split sorted images into those for training and a fraction of each class, chosen by their names.
-
-    Each class keeps an image for training. What rounding takes from one class, the next one gives.
-    """
-    train: list[Picture] = []
-    val: list[Picture] = []
-    for _, group in groupby(pictures, key=lambda picture: picture.label):
-        mixed = sorted(group, key=lambda picture: hashlib.sha256(os.fsencode(f"{seed}/{picture.name}")).digest())
-        due = max(1, round(fraction * (len(train) + len(val) + len(mixed)))) - len(val) if fraction else 0
-        count = min(due, len(mixed) - 1)
-        val += mixed[:count]
-        train += mixed[count:]
-    return sorted(train), sorted(val)
+def note_looks(folder: Folder, check: bool, bits: int | None) -> None:
+    """Note the channels and bits of the decoded images, and name those that the model will not see as they are meant."""
+    looks = folder.looks
+    is_seen = looks["channels"] > 0
+    folder.gray = check and bool((looks["channels"] == 1).all())
+    if looks["deep"].any():
+        folder.bits = min(max(8, int(looks["brightest"][looks["deep"]].max()).bit_length()), FULL_BITS)
+    white = np.where(looks["deep"], 2 ** (bits or folder.bits or FULL_BITS), 256)
+    kinds = [
+        (
+            is_seen & (looks["brightest"] < white / _DARK),
+            "are nearly black",
+            "if they use fewer bits than they store, set --data.bits for gray ones, and save colored ones with 8 bits",
+        ),
+        (
+            looks["translucent"],
+            "are translucent and laid on white",
+            "if their last band is no transparency, as with near infrared, save the bands to train on as RGB",
+        ),
+        (looks["partial"], "have further bands or pages that are not read", "save the bands to train on as RGB"),
+    ]
+    for found, what, remedy in kinds:
+        if found.sum() * 10 > is_seen.sum():
+            example = folder.name_of_look(int(found.argmax()))
+            folder.doubts.append(f"{found.sum()} of {is_seen.sum()} images {what}, such as {example}: {remedy}")
 
 
 def fingerprint(pictures: Sequence[Picture]) -> str:
-    """A digest of the names, classes and sizes of all files, and of the contents of about a hundred."""
+    """A hash of the names, classes and sizes of all files and the contents of about a hundred, or of all images in shards."""
     digest = hashlib.sha256()
+    if isinstance(pictures, PackedImages):
+        names = [hash_of(os.fsencode(label)) for label in pictures.labels]
+        digest.update(np.array(names, "<u8")[pictures.entries["label"]])
+        digest.update(pictures.entries["hash"].astype("<u8"))
+        return digest.hexdigest()
     for picture in pictures:
         of_table = "" if picture.label in picture.name.split("/")[:3] else picture.label
         digest.update(os.fsencode(f"{picture.name}\0{os.path.getsize(picture.file)}\0{of_table}"))

@@ -22,40 +22,76 @@ from .._common.errors import InputError
 from .._common.loading import default_workers, start_method
 from .._common.wording import listed
 from ..predictions import Inputs
-from . import reading
-from .folders import SUFFIXES
+from . import reading, shard_index, shards, sources
+from .images import Picture
+from .reading import SUFFIXES
 
 
 class ImageInputs(Inputs):
     """Images that are prepared as in validation.
 
     Args:
-        path: An image, or a folder with images at any depth.
+        path: An image, or a folder with images at any depth, or shards as for training.
         batch_size: Images in a batch.
         num_workers: Processes that load images; ``None`` means none for a CPU, and up to 8 otherwise.
+        columns: In shards, the first one has the images; ``None`` recognizes it.
+        cache: See ``PictureFolder``.
+        config: The configuration of a data set of the hub.
     """
 
-    def __init__(self, path: str, *, batch_size: int = 32, num_workers: int | None = None) -> None:
+    def __init__(
+        self,
+        path: str,
+        *,
+        batch_size: int = 32,
+        num_workers: int | None = None,
+        columns: list[str] | None = None,
+        cache: str | None = None,
+        config: str | None = None,
+    ) -> None:
         super().__init__()
         self.path = Path(path).expanduser()
         self.batch_size = check_int(type(self).__name__, "batch_size", batch_size, 1)
         self.num_workers = num_workers
-        if not self.path.exists():
+        self.columns = columns
+        self.cache = cache
+        self._shards = sources.shards_of(path, config)
+        if not self._shards and not self.path.exists():
             raise InputError(f"{path}: no such file or folder")
 
     @override
     def setup(self, stage: str) -> None:
         """Find the images. A damaged one keeps its row, without a prediction."""
+        if self._shards:
+            self._set_up_shards()
+            return
         files = self._files()
         with ThreadPoolExecutor() as threads:
             faults = list(threads.map(_fault, files))
         self.rows = [{"file": file} for file in files]
-        self._readable: Any = [(place, file) for place, file in enumerate(files) if not faults[place]]
+        self._readable: Any = [
+            (place, Picture("", file, file)) for place, file in enumerate(files) if not faults[place]
+        ]
         damaged = list(filter(None, faults))
         if not self._readable:
             raise InputError(f"cannot read {listed(damaged, 3)}; pass an image or a folder of images")
         if damaged:
             warnings.warn(f"cannot read {len(damaged):,} image(s): {listed(damaged)}", stacklevel=1)
+
+    def _set_up_shards(self) -> None:
+        """A row of the predictions names the shard, the row there, and the key of a sample in a tar file."""
+        options = shard_index.Options(self.columns and self.columns[:1], needs_labels=False)
+        self.rows = []
+        self._readable = []
+        for source in self._shards:
+            for row, key, picture in shards.inputs(source, options, self.cache):
+                if picture is not None:
+                    self._readable.append((len(self.rows), picture))
+                self.rows.append({"file": str(source.file), "row": row} | ({"key": key} if key else {}))
+        if not self._readable:
+            raise InputError(f"{self.path}: has no image that can be read")
+        if damaged := len(self.rows) - len(self._readable):
+            warnings.warn(f"cannot read {damaged:,} image(s); their rows have no prediction", stacklevel=1)
 
     def _files(self) -> list[str]:
         if not self.path.is_dir():
@@ -91,9 +127,9 @@ def _fault(file: str) -> str:
     return ""
 
 
-def _batch(config: dict[str, Any], bits: int, entries: list[tuple[int, str]]) -> tuple[Tensor, Tensor]:
-    places, files = zip(*entries, strict=True)
+def _batch(config: dict[str, Any], bits: int, entries: list[tuple[int, Picture]]) -> tuple[Tensor, Tensor]:
+    places, pictures = zip(*entries, strict=True)
     transform = create_transform(**config)
     mode = reading.mode_of(config["input_size"][0])
-    images = [transform(reading.read(file, bits=bits).convert(mode)) for file in files]
+    images = [transform(picture.read(bits=bits).convert(mode)) for picture in pictures]
     return torch.stack(images), torch.tensor(places)

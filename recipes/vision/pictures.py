@@ -1,32 +1,33 @@
-"""The data of ``vision/finetune``: a folder of images, the same on all ranks or one for each rank."""
+"""The data of ``vision/finetune``: a folder or shards of images, the same on all ranks or one for each rank."""
 
 from __future__ import annotations
 
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from lightning.pytorch import LightningDataModule
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
-from PIL import Image
 from timm.data import create_transform
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader
 
 from lightning_dopt.data import PartitionSampler
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files.terminal import printable
+from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.tools import check_float, check_int
 
+from .._common import resuming
 from .._common.classifier import build_network
-from .._common.continuing import continuing, loader_class
+from .._common.continuing import continuing, loader_class, skipping_trained
 from .._common.data_sharing import (
-    PAD,
     Shares,
     can_compare,
     gather,
@@ -37,30 +38,34 @@ from .._common.data_sharing import (
 from .._common.data_weights import DataWeights, id_of_file
 from .._common.errors import InputError
 from .._common.given_classes import spelled
+from .._common.labels import in_order, label_name
 from .._common.loading import default_workers, start_method
 from .._common.splits import NO_TEST_SPLIT, split_of
 from .._common.wording import listed
-from . import folders, reading
+from . import folders, holdout, reading, shard_index, shards, sources
 from .classes import RankClasses, agree, shares_differ
-from .folders import Folder, Picture
+from .folders import Folder
+from .images import PackedImages, Picture, select
+from .loading import LabeledImages, SeekingLoader
+from .masks import doubts_about_masks
 from .sheet import contact_sheet
 
-IGNORED = -100
-"""The label of an image that only fills a batch."""
 _NAMED = 10
 """Files that a message names."""
+_DAMAGED = 1000
+"""Damaged images that a message names."""
 _DRAWN = 40
 """Classes on a contact sheet."""
 
 
 class PictureFolder(LightningDataModule):
-    """Images in ``path/CLASS/``, in ``path/SPLIT/CLASS/``, or with their classes in a table, for :class:`Finetune`.
+    """Images in ``path/CLASS/``, in ``path/SPLIT/CLASS/``, with their classes in a table, or in shards, for :class:`Finetune`.
 
     Ranks with the same images divide them; a rank with other images reads all of its own. The classes are those of all
     ranks together. The model says how images are resized and normalized.
 
     Args:
-        path: The folder; each rank may name its own.
+        path: A folder, parquet files or tar shards, also as a pattern, or a data set of the hub. Each rank may name its own.
         batch_size: Images per rank and step.
         val_fraction: Fraction held out for validation, unless there is a ``val`` folder.
         classes: Names of all classes, in the order of their labels. ``None`` sorts those of the folders.
@@ -70,8 +75,8 @@ class PictureFolder(LightningDataModule):
             read, and the model has three channels even if all images are gray.
         num_workers: Loader processes per rank; ``None`` means none for a CPU, and up to 8 otherwise.
         seed: Seed of the split and of the order.
-        labels: A CSV file with files and their classes. ``None`` looks for one, unless the subfolders are classes.
-        columns: The columns of the files and of the classes in it. ``None`` recognizes the usual names.
+        labels: A table of files and their classes. ``None`` looks for one, unless the subfolders are classes.
+        columns: The columns of the files and of the classes in it, or in shards. ``None`` recognizes the usual names.
         channels: 1 or 3; ``None`` means 1 if the images of all ranks are gray.
         bits: The bits in use in 16-bit gray images, such as 12. ``None`` takes those of the brightest image.
         aa: An augmentation policy of timm, such as ``rand-m9-mstd0.5``. That one is RandAugment.
@@ -80,6 +85,11 @@ class PictureFolder(LightningDataModule):
         ignore_labels: Labels that mean "no class"; their images are skipped.
         weights: A CSV file of ``dopt recipes run weigh``. Examples are repeated or left out in proportion to their weights.
         test_path: The folder for ``dopt test``; ``None`` uses the test split of ``path``.
+        cache: The folder for the indexes of shards, and for the images of compressed ones. ``None`` means
+            ``~/.cache/lightning_dopt/images``.
+        config: The configuration of a data set of the hub.
+        split: Its split for training, such as ``train[:1000]``.
+        val_split: Its split for validation; ``None`` takes one that is named so.
     """
 
     def __init__(
@@ -104,6 +114,10 @@ class PictureFolder(LightningDataModule):
         ignore_labels: list[str | int] | None = None,
         weights: str | None = None,
         test_path: str | None = None,
+        cache: str | None = None,
+        config: str | None = None,
+        split: str | None = None,
+        val_split: str | None = None,
     ) -> None:
         super().__init__()
         name = type(self).__name__
@@ -127,6 +141,11 @@ class PictureFolder(LightningDataModule):
         self.ignore_labels = [str(label) for label in ignore_labels or ()]
         self.weights = weights
         self.test_path = test_path
+        self.cache = cache
+        self._on_hub = {"config": config, "split": split, "val_split": val_split}
+        self._is_packed = False
+        self._separates_copies = True
+        """Whether copies of an image are held out together. Runs of earlier releases continue without that."""
         self.labels, self.columns = labels, columns
         self._typed_classes = classes
         self._given = None if classes is None else spelled(classes, ())
@@ -140,7 +159,7 @@ class PictureFolder(LightningDataModule):
         """After ``setup``: 1 if the images of all ranks are gray, otherwise 3."""
         self.bits = reading.FULL_BITS
         """After ``setup``: the bits of white in images with more than 8."""
-        self.splits: dict[str, list[Picture]] = {}
+        self.splits: dict[str, Sequence[Picture]] = {}
         """This rank's images for ``train``, ``val`` and ``test``, after ``setup``."""
         self._shares: dict[str, Shares] = {}
         self._fingerprints: dict[str, str] = {}
@@ -153,7 +172,7 @@ class PictureFolder(LightningDataModule):
             )
         folder = self._find(stage)
         if self.trainer is None or self.trainer.local_rank == 0:  # a warning would be shown on the first node only
-            for note in self._notes:
+            for note in [*_left_out(folder), *folder.doubts]:
                 print(f"warning: {printable(note)}", file=sys.stderr)
         lines = self._summary(folder)
         if stage == "test":
@@ -179,15 +198,17 @@ class PictureFolder(LightningDataModule):
         if self._typed_classes is not None:
             labels = sorted({picture.label for pictures in self.splits.values() for picture in pictures})
             self._given = spelled(self._typed_classes, chain.from_iterable(gather(self.trainer, labels)))
-        own = RankClasses.of(self.splits, self._given, by_folders=not folder.tables)
+        own = RankClasses.of(self.splits, self._given, by_folders=folder.classes_from is None)
         options = self._given_channels, self._given_bits
         counts = dict(Counter(picture.label for picture in self.splits["train"]))
-        ranks = gather(self.trainer, (tuple(own), folder.gray, folder.bits, options, counts))
+        ranks = gather(self.trainer, (tuple(own), folder.gray, folder.bits, options, counts, self._is_packed))
         classes_of_ranks = [RankClasses(*rank[0]) for rank in ranks]
         if any(rank[3] != ranks[0][3] for rank in ranks):
             raise InputError("--data.channels or --data.bits differs between the ranks")
         self.classes, doubts = agree(classes_of_ranks, trains=stage == "fit")
-        self._notes = [*_left_out(folder), *folder.doubts, *doubts]
+        if self._given is None and any(rank[5] for rank in ranks):
+            self.classes = in_order(self.classes)  # the classes 0 to 999 of shards are meant as the places of logits
+        folder.doubts += doubts
         self.sites_differ = shares_differ([rank[4] for rank in ranks]) or (
             self._given is not None and has_unseen_replicas(self.trainer)
         )
@@ -211,23 +232,52 @@ class PictureFolder(LightningDataModule):
 
     def _read(self, stage: str) -> tuple[Folder, dict[str, str]]:
         test_path = self.test_path if stage == "test" else None
-        root = Path(test_path or self.path).expanduser()
-        folder = folders.scan(root, self.labels, self.columns, self._given or ())
+        path = test_path or self.path
+        root = Path(path).expanduser()
+        found = sources.shards_of(path, **(self._on_hub if path == self.path else {}))
+        self._is_packed = bool(found)
+        folder = self._scan_shards(found) if found else folders.scan(root, self.labels, self.columns, self._given or ())
+        if folder.classes_from is not None:
+            folder.unify_labels(self._given or ())
         folder.skip_labels(self.ignore_labels)
         if test_path or (stage == "test" and split_of(root.name, alone=True) == "test"):
             folder.keep_for_testing()
-        folders.examine(folder, root, self.check, self._given_bits)
+        if found:
+            folders.note_looks(folder, self.check, self._given_bits)
+        else:
+            folders.examine(folder, root, self.check, self._given_bits)
+            folder.doubts += doubts_about_masks(list(chain(*folder.splits.values())))
         splits = folder.splits
         self._origins = {split: _origin(pictures, folder) for split, pictures in splits.items()}
-        if not splits["val"]:
-            splits["train"], splits["val"] = folders.hold_out(splits["train"], self.val_fraction, self.seed)
-            self._origins["val"] = "some of each class" if splits["val"] else "none"
+        self._hold_out(folder)
         if stage == "fit" and not splits["train"]:
-            raise RefusalError(f"--data.path {self.path}: no images for training in train/CLASS/")
+            place = "train/CLASS/" if not found else "files that are not named for validation or testing"
+            raise RefusalError(f"--data.path {self.path}: no images for training in {place}")
         if stage == "fit" and self.weights is not None:
             keys = (id_of_file(image.file, image.label) for image in splits["train"])
             splits["train"] = DataWeights(self.weights).resampled(splits["train"], keys)
         return folder, {split: folders.fingerprint(pictures) for split, pictures in splits.items()}
+
+    def _scan_shards(self, found: Sequence[shards.Source]) -> Folder:
+        for option, value in {"labels": self.labels, "weights": self.weights}.items():
+            if value is not None:
+                raise InputError(
+                    f"--data.{option}={value}: is for folders of image files, and {found[0].file} is a shard"
+                )
+        return shards.scan(found, shard_index.Options(self.columns, self.check), self.cache)
+
+    def _hold_out(self, folder: Folder) -> None:
+        """Make a validation split unless there is one, and name the copies that remain on both sides."""
+        splits = folder.splits
+        content = holdout.contents(splits)
+        if not splits["val"]:
+            images, numbers = splits["train"], content["train"]
+            held = holdout.held_out(images, self.val_fraction, self.seed, numbers if self._separates_copies else None)
+            for split, chosen in (("train", ~held), ("val", held)):
+                splits[split] = select(images, chosen)
+                content[split] = numbers[chosen]
+            self._origins["val"] = "some of each class" if splits["val"] else "none"
+        folder.doubts += holdout.doubts_about_copies(splits, content)
 
     def shared_facts(self) -> dict[str, Any]:
         """Return what all sites must agree on, by the option that sets it."""
@@ -243,6 +293,11 @@ class PictureFolder(LightningDataModule):
             "validation images": self._shares["val"].total,
             "classes": listed(self.classes, 50),
             "batch size of a rank": self.batch_size,
+            **{
+                option: value
+                for option, value in self._options().items()
+                if value is not None and "batch" not in option
+            },
         }
 
     def preview(self, model: Any, examples: int = 3, sheet: str = "contact_sheet.png") -> str:
@@ -258,7 +313,8 @@ class PictureFolder(LightningDataModule):
         counts = {split: Counter(picture.label for picture in own) for split, own in self.splits.items()}
         names = list(dict.fromkeys([*self.classes, *counts["test"]]))
         width = max(map(len, ["class", *names]))
-        lines = [*self._summary(folder), *self._notes, "", f"{'class':<{width}}" + "".join(f"{s:>9}" for s in counts)]
+        lines = [*self._summary(folder), *_left_out(folder), *(f"warning: {doubt}" for doubt in folder.doubts)]
+        lines += ["", f"{'class':<{width}}" + "".join(f"{s:>9}" for s in counts)]
         lines += [f"{name:<{width}}" + "".join(f"{count[name]:>9,}" for count in counts.values()) for name in names]
         rows = {}
         with torch.random.fork_rng(devices=[]):
@@ -271,18 +327,18 @@ class PictureFolder(LightningDataModule):
         return "\n".join([*lines, "", f"{sheet} shows {len(rows)} classes as the model will see them, as {size}"])
 
     def _inputs(self, split: str, label: str, config: dict[str, Any], count: int) -> list[Tensor]:
-        own = [picture for picture in self.splits[split] if picture.label == label]
+        images = self.splits[split]
+        own = select(images, np.fromiter((picture.label == label for picture in images), bool, len(images)))
         dataset = self._dataset(own[:: max(1, len(own) // count)][:count], split, self.classes, config, self.bits)
         return [dataset[k][0] for k in range(len(dataset))]
 
     def _summary(self, folder: Folder) -> list[str]:
         train, origins = self._shares["train"], self._origins
-        source = listed(f"{table.file} ({', '.join(table.used)})" for table in folder.tables)
         sets = f", in {len(train.readers)} different data sets" if len(train.readers) > 1 else ""
         deep = f"; white is {2**self.bits - 1} ({self.bits} bits)" if folder.bits else ""
         return [
             f"{self.path}: training: {origins['train']}; validation: {origins['val']}; testing: {origins['test']}",
-            f"{len(self.classes)} classes, from {source if folder.tables else 'folders'}: {listed(self.classes, 20)}",
+            f"{len(self.classes)} classes, from {folder.classes_from or 'folders'}: {listed(self.classes, 20)}",
             f"{train.total} images for training and {self._shares['val'].total} for validation{sets}{deep}",
         ]
 
@@ -290,8 +346,17 @@ class PictureFolder(LightningDataModule):
 
     def train_dataloader(self) -> DataLoader[Any]:
         """Augmented images, in equally many batches on all ranks."""
+        assert self.trainer is not None
         sampler = self._shares["train"].training(self.seed)
-        return self._loader("train", continuing(sampler, self.trainer, self.batch_size))
+        # A hosted run divides the order by itself, and a pipeline may repeat batches.
+        follows_counters = not has_unseen_replicas(self.trainer) and not isinstance(
+            self.trainer.strategy, PipelineStrategy
+        )
+        if self._is_packed and follows_counters:
+            sampler = skipping_trained(sampler, self.trainer, self.batch_size)
+            return self._loader("train", sampler, SeekingLoader, generator=torch.Generator())
+        sampler = continuing(sampler, self.trainer, self.batch_size)
+        return self._loader("train", sampler, loader_class(sampler))
 
     def val_dataloader(self) -> DataLoader[Any] | list[DataLoader[Any]]:
         """Every image for validation once, on one rank; no loader if no rank has any."""
@@ -301,17 +366,17 @@ class PictureFolder(LightningDataModule):
         """Every image of the folder ``test`` once, on one rank."""
         return self._loader("test", self._shares["test"].validation())
 
-    def _loader(self, split: str, sampler: PartitionSampler) -> DataLoader[Any]:
+    def _loader(
+        self, split: str, sampler: PartitionSampler, kind: type[DataLoader[Any]] = DataLoader, **options: Any
+    ) -> DataLoader[Any]:
         assert self.trainer is not None
         module: Any = self.trainer.lightning_module  # whose classes may be those of a checkpoint
-        if unknown := sorted(set(self.classes) - set(module.label_names)):
-            raise InputError(f"--data.path {self.path}: the model does not know the class {unknown[0]!r}")
         training = split == "train"
         pictures = self.splits[split] or next(pictures for pictures in self.splits.values() if pictures)[:1]
         workers = default_workers(self.trainer) if self.num_workers is None else self.num_workers
         dataset: Any = self._dataset(pictures, split, module.label_names, module.data_config, module.bits)
         dataset.dopt_data_id = self._fingerprints[split]  # tells a hosted run which machines have the same files
-        return loader_class(sampler)(
+        return kind(
             dataset,
             self.batch_size,
             sampler=sampler,
@@ -320,11 +385,18 @@ class PictureFolder(LightningDataModule):
             multiprocessing_context=start_method(workers),
             pin_memory=self.trainer.strategy.root_device.type == "cuda",
             worker_init_fn=leave_process_group,
+            **options,
         )
 
     def _dataset(
         self, pictures: Sequence[Picture], split: str, classes: Sequence[str], config: dict[str, Any], bits: int
-    ) -> _Pictures:
+    ) -> LabeledImages:
+        # The model's classes may be spelled as in the table that it was trained on.
+        numbers = {label_name(name): number for number, name in enumerate(classes)}
+        numbers |= {name: number for number, name in enumerate(classes)}
+        if unknown := [name for name in self.classes if not numbers.keys() & {name, label_name(name)}]:
+            raise InputError(f"--data.path {self.path}: the model does not know the class {unknown[0]!r}")
+        labels = {name: numbers[name if name in numbers else label_name(name)] for name in self.classes}
         training = split == "train"
         augmentation = {
             "scale": (self.min_crop, 1.0),
@@ -337,18 +409,39 @@ class PictureFolder(LightningDataModule):
         transform = create_transform(**config, is_training=training, **(augmentation if training else {}))
         # Validation decodes whole images, as timm does with the exported model.
         at_least = 2 * round(max(config["input_size"]) / self.min_crop**0.5) if training else None
-        return _Pictures(pictures, classes, config["input_size"][0], transform, at_least, bits)
+        return LabeledImages(pictures, labels, config["input_size"][0], transform, at_least, bits)
 
     # ------------------------------------------------------------------ checkpoints
 
+    def _options(self) -> dict[str, Any]:
+        names = ("batch_size", "val_fraction", "seed", "min_crop", "flip", "aa", "color_jitter", "reprob")
+        return {f"--data.{name}": getattr(self, name) for name in names}
+
     def state_dict(self) -> dict[str, Any]:
-        """Return a hash of each distinct data set for training."""
-        return {"sites": sorted(digest for digest, _ in self._shares["train"].readers)} if self._shares else {}
+        """Return a hash of each distinct data set for training, and the options."""
+        if not self._shares:
+            return {}
+        return {"sites": self._data_sets(), "options": self._options(), "separates_copies": self._separates_copies}
+
+    def _data_sets(self) -> list[str]:
+        return sorted(digest for digest, _ in self._shares["train"].readers)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Say so if a run continues with other images."""
-        assert self.trainer is not None
-        if self.trainer.state.fn == "fit" and can_compare(self.trainer) and state_dict != self.state_dict():
+        """Compare the options, and say so if a run continues with other images."""
+        trainer = self.trainer
+        assert trainer is not None
+        if trainer.state.fn != "fit":
+            return
+        now = self._options()
+        if has_unseen_replicas(trainer):  # each machine chooses its own
+            del now["--data.batch_size"]
+        resuming.compare(trainer, state_dict.get("options", now), now, may_change=now)
+        # A run of an earlier release keeps its division of copies, unless the strategy has its loaders already.
+        if not state_dict.get("separates_copies") and not trainer.strategy.restore_checkpoint_after_setup:
+            self._separates_copies = False
+            if any(gather(trainer, state_dict.get("sites") != self._data_sets())):
+                self._find("fit")
+        if can_compare(trainer) and state_dict.get("sites") != self._data_sets():
             rank_zero_warn(
                 f"{self.trainer.ckpt_path} was trained on different images; training continues with the current ones;"
                 " to start a new run, use a different --name"
@@ -370,13 +463,15 @@ def _checked_policy(aa: str | None) -> str | None:
 def _left_out(folder: Folder) -> list[str]:
     """Name the files that are not used; of damaged images, each."""
     return [
-        f"left out {len(files)} file(s) {reason}: {listed(files, len(files) if 'read' in reason else _NAMED)}"
+        f"left out {len(files)} file(s) {reason}: {listed(files, _DAMAGED if 'read' in reason else _NAMED)}"
         for reason, files in folder.left_out.items()
     ]
 
 
 def _origin(pictures: Sequence[Picture], folder: Folder) -> str:
     """Name the folders of a split."""
+    if isinstance(pictures, PackedImages):
+        return listed((pictures.shards[number].name for number in np.unique(pictures.entries["shard"])), 3)
     found = set()
     for picture in pictures:
         above = picture.name.split("/")[:-1]
@@ -385,29 +480,3 @@ def _origin(pictures: Sequence[Picture], folder: Folder) -> str:
             above = above[: above.index("CLASS") + 1] if "CLASS" in above else ["CLASS", *filter(split_of, above[1:2])]
         found.add("/".join(above[:3] or ["."]) + "/")
     return listed(sorted(found), 3)
-
-
-class _Pictures(Dataset[tuple[Tensor, int]]):
-    def __init__(
-        self,
-        pictures: Sequence[Picture],
-        classes: Sequence[str],
-        channels: int,
-        transform: Callable[[Image.Image], Tensor],
-        at_least: int | None,
-        bits: int,
-    ) -> None:
-        self.pictures, self.transform, self.at_least, self.bits = pictures, transform, at_least, bits
-        self.labels = {name: label for label, name in enumerate(classes)}
-        self.mode = reading.mode_of(channels)
-
-    def __len__(self) -> int:
-        return len(self.pictures)
-
-    def __getitem__(self, index: int) -> tuple[Tensor, int]:
-        picture = self.pictures[index]
-        try:
-            image = reading.read(picture.file, self.at_least, self.bits)
-        except ValueError as error:
-            raise InputError(f"cannot read {error}: remove it, or pass --data.check true to skip it") from error
-        return self.transform(image.convert(self.mode)), IGNORED if index == PAD else self.labels[picture.label]

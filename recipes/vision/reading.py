@@ -2,17 +2,39 @@
 
 from __future__ import annotations
 
-import json
+import io
 import os
-from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from PIL import Image, ImageOps
 from torch import Tensor
 
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.pretrained.config_file import read_config
 
+SUFFIXES = frozenset(
+    [
+        ".avif",
+        ".bmp",
+        ".gif",
+        ".heic",
+        ".heif",
+        ".jfif",
+        ".jp2",
+        ".jpe",
+        ".jpeg",
+        ".jpg",
+        ".pbm",
+        ".pgm",
+        ".png",
+        ".pnm",
+        ".ppm",
+        ".tif",
+        ".tiff",
+        ".webp",
+    ]
+)
 FULL_BITS = 16
 """The bits of white in a deep image, unless the data shows fewer."""
 
@@ -25,6 +47,18 @@ class Look(NamedTuple):
     """Its largest value, as it is stored if the image is ``deep``, otherwise up to 255."""
     deep: bool
     """Whether it has integers of more than 8 bits."""
+    translucent: bool = False
+    """Whether most of its pixels are neither opaque nor clear, which suggests a band that is no transparency."""
+    partial: bool = False
+    """Whether it is a TIFF file with bands or pages that are not read."""
+
+
+LOOK = np.dtype([("channels", "u1"), ("brightest", "i4"), ("deep", "?"), ("translucent", "?"), ("partial", "?")])
+"""A :class:`Look` in an array."""
+UNSEEN = Look(0, 0, deep=False)
+"""Stands for an image that was not decoded."""
+_SAMPLES_PER_PIXEL = 277
+"""A tag of TIFF."""
 
 
 def prepare(file: str | os.PathLike[str], model: str | os.PathLike[str]) -> Tensor:
@@ -41,7 +75,7 @@ def prepare(file: str | os.PathLike[str], model: str | os.PathLike[str]) -> Tens
 
     if os.path.isdir(file):
         raise RefusalError(f"{file} is a folder; pass one image, or use `dopt predict MODEL {file}` for all of them")
-    config = json.loads(Path(model, "config.json").expanduser().read_text(encoding="utf-8"))
+    config = read_config(model)
     settings = resolve_data_config(pretrained_cfg=config["pretrained_cfg"])
     image = read(os.fspath(file), bits=config.get("bits", FULL_BITS))
     prepared: Tensor = create_transform(**settings)(image.convert(mode_of(settings["input_size"][0])))
@@ -53,49 +87,60 @@ def mode_of(channels: int) -> str:
     return "L" if channels == 1 else "RGB"
 
 
-def read(file: str, at_least: int | None = None, bits: int = FULL_BITS) -> Image.Image:
+def read(file: str, at_least: int | None = None, bits: int = FULL_BITS, *, content: bytes | None = None) -> Image.Image:
     """An image as a viewer shows it: upright, on white where it is transparent, in the mode ``L`` or ``RGB``.
 
     Args:
         file: The file; of an animation, the first frame is read.
         at_least: Lets a JPEG be decoded at a fraction of its size, down to this many pixels for each side.
         bits: The bits that an image with 16 uses.
+        content: The bytes of the image, if ``file`` only names it.
 
     Raises:
         ValueError: the file is damaged or cannot be read; the message names it.
     """
-    return _plain(_upright(file, at_least), bits)
+    return _plain(_on_white(_upright(file, at_least, content)[0]), bits)
 
 
-def look(file: str) -> Look:
+def look(file: str, *, content: bytes | None = None) -> Look:
     """Decode an image, and return its kind.
 
     Raises:
         ValueError: as :func:`read`.
     """
-    image = _upright(file, at_least=1)
+    image, partial = _upright(file, 1, content)
     if image.mode[0] == "I":
-        return Look(1, int(np.asarray(image).max()), deep=True)
-    plain = _plain(image, FULL_BITS)
-    return Look(len(plain.getbands()), int(np.asarray(plain).max()), deep=False)
+        return Look(1, int(np.asarray(image).max()), deep=True, partial=partial)
+    translucent = False
+    if image.mode in ("RGBA", "LA"):
+        counts = image.getchannel("A").histogram()
+        translucent = 2 * sum(counts[1:255]) > sum(counts) or counts[0] == sum(counts)
+    plain = _plain(_on_white(image), FULL_BITS)
+    return Look(len(plain.getbands()), int(np.asarray(plain).max()), False, translucent, partial)
 
 
-def _upright(file: str, at_least: int | None) -> Image.Image:
-    """Decode an image into a mode that :func:`_plain` takes."""
+def _upright(file: str, at_least: int | None, content: bytes | None) -> tuple[Image.Image, bool]:
+    """Decode an image. Also return whether it is only a part of a TIFF file."""
     try:
         # Given a name, Pillow maps an uncompressed TIFF into memory with the size that it has after it is turned.
-        with open(file, "rb") as stream, Image.open(stream) as stored:
+        with open(file, "rb") if content is None else io.BytesIO(content) as stream, Image.open(stream) as stored:
             if at_least is not None:
                 stored.draft(None, (at_least, at_least))
+            partial = stored.format == "TIFF" and _has_more(stored)
             stored.load()
-            image = ImageOps.exif_transpose(stored) or stored
-            return image if image.mode[0] in "IF" else _on_white(image)
+            return ImageOps.exif_transpose(stored) or stored, partial
     except Exception as error:  # Pillow's decoders raise many kinds
         reason = "not an image that Pillow reads" if isinstance(error, Image.UnidentifiedImageError) else error
         raise RefusalError(f"{file} ({reason})") from error
 
 
+def _has_more(tiff: Any) -> bool:
+    return bool(tiff.is_animated or tiff.tag_v2.get(_SAMPLES_PER_PIXEL, 1) > len(tiff.getbands()))
+
+
 def _on_white(image: Image.Image) -> Image.Image:
+    if image.mode[0] in "IF":
+        return image
     mode = "L" if image.mode in ("1", "L", "LA") else "RGB"
     if ("A" in image.getbands()[1:] and image.mode != "LAB") or "transparency" in image.info:
         image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))

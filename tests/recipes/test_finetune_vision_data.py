@@ -34,7 +34,8 @@ def save(names: str, root: str = "photos", pixels=None) -> None:
     for name in names.split():
         file = Path(root, name if "." in name else f"{name}.png")
         file.parent.mkdir(parents=True, exist_ok=True)
-        Image.fromarray(np.full((8, 8, 3), 99, np.uint8) if pixels is None else pixels).save(file)
+        own = np.random.default_rng(list(name.encode())).integers(0, 256, (8, 8, 3), np.uint8)
+        Image.fromarray(own if pixels is None else pixels).save(file)
 
 
 def found(**options) -> str:

@@ -26,6 +26,7 @@ from ..._common.continuing import continuing
 from ..._common.data_sharing import PAD, Shares, gather, on_every_rank
 from ..._common.data_weights import DataWeights
 from ..._common.errors import InputError
+from ..._common.resuming import another_run, compare
 from ..._common.splits import NO_TEST_SPLIT, split_of_path
 from ..._common.wording import listed
 from . import cache, files, parallel, preview, private_data, rows, sources
@@ -35,7 +36,6 @@ from .examples import CausalMaker, Maker
 from .packing import Packs
 from .pretrained import Tokenization
 from .records import USUAL_IN_FEW, Columns, ColumnsError, Record
-from .runs import another_run
 from .stored import Examples
 
 EXAMPLE = Path(__file__).with_name("chats.jsonl")
@@ -573,10 +573,8 @@ class TextData(LightningDataModule):
         trainer = self.trainer
         if trainer is None or trainer.state.fn != "fit":
             return
-        now = {"packing": False} | self.state_dict()["options"]
-        for name, value in ({"packing": False} | state_dict["options"]).items():
-            if now[name] != value:
-                raise another_run(trainer, f"--data.{name} {value}, not {now[name]}")
+        before, now = ({"packing": False} | state["options"] for state in (state_dict, self.state_dict()))
+        compare(trainer, *({f"--data.{name}": options[name] for name in before} for options in (before, now)))
         # A run of an earlier release keeps its division of duplicates, unless the strategy has its loaders already.
         if not state_dict.get("separates_copies") and not trainer.strategy.restore_checkpoint_after_setup:
             self._separates_copies = False

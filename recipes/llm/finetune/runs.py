@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -16,9 +14,14 @@ from lightning_dopt.tools import check_float
 
 from ..._common.data_sharing import gather
 from ..._common.errors import InputError
+from ..._common.resuming import another_run as another_run
+from ..._common.resuming import compare
 
 RunIdentity = dict[str, Any]
 """Has the model's ``name``, a checksum of its ``pretrained`` weights, and ``options`` by name."""
+_OF_MODEL = ("lora", "lora_alpha", "lora_targets")
+_MAY_CHANGE = ("lr", "warmup", "warmup_steps", "weight_decay", "lora_dropout")
+"""The options that a resumed run can take over."""
 
 
 def lora_options(
@@ -116,15 +119,18 @@ def refuse_unequal_ranks(trainer: Any, run: RunIdentity, facts: dict[str, Any]) 
 
 
 def refuse_other_checkpoint(trainer: Any, saved: RunIdentity | None, now: RunIdentity) -> None:
-    """Refuse the checkpoint of another model, or, to continue training, of other options."""
+    """Refuse the checkpoint of another model. To continue training, the options are compared too."""
     continues_training = trainer is not None and trainer.state.fn == "fit"
     if saved is None:
         difference = "another recipe"
-    elif continues_training:
-        difference = _difference(saved, now)
     else:
-        of_model = {name: saved["options"].get(name) for name in ("lora", "lora_alpha", "lora_targets")}
+        of_model = {name: saved["options"].get(name) for name in now["options"] if name in _OF_MODEL}
+        if continues_training:
+            of_model = {name: saved["options"].get(name) for name in now["options"] if name not in _MAY_CHANGE}
         difference = _difference({**saved, "options": now["options"] | of_model}, now)
+    if saved is not None and continues_training and not difference:
+        before, after = ({f"--model.{name}": value for name, value in run["options"].items()} for run in (saved, now))
+        compare(trainer, before, after, [f"--model.{name}" for name in _MAY_CHANGE])
     if not difference:
         return
     if trainer is None:
@@ -135,15 +141,6 @@ def refuse_other_checkpoint(trainer: Any, saved: RunIdentity | None, now: RunIde
             f"`dopt {trainer.state.fn.value} CHECKPOINT` without -c"
         )
     raise another_run(trainer, difference)
-
-
-def another_run(trainer: Any, difference: str) -> InputError:
-    """Return the error for a checkpoint that this run must not continue."""
-    advice = "use a different --name or --trainer.callbacks.dirpath, or remove this checkpoint"
-    launcher = os.environ.get("DOPT_DIR")
-    if launcher and Path(trainer.ckpt_path).is_relative_to(launcher):
-        advice = "use a different --name, and a new --dir on all machines"
-    return InputError(f"{trainer.ckpt_path} comes from a run with {difference}: to start a new run, {advice}")
 
 
 def _difference(run: RunIdentity, other: RunIdentity) -> str:

@@ -1,0 +1,52 @@
+"""Recognize the masks of a segmentation data set by their names."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from .images import Picture
+
+_MASK = re.compile(
+    r"masks?|seg|segs|segmentations?(class|object)?|segmaps?|annotations?|annot|labels?|labelids|gt|gtfine|groundtruths?"
+    r"|truths?|trimaps?"
+)
+_NEUTRAL = re.compile(r"(jpeg)?images?|imgs?|ground|leftimg8bit|sat")
+"""Words in which the path of an image may differ from that of its mask."""
+
+
+def doubts_about_masks(images: Sequence[Picture]) -> list[str]:
+    """Return a warning if images have counterparts that are named as their masks."""
+    masks = [image for image in images if any(map(_MASK.fullmatch, _words(image.name)))]
+    if not masks:
+        return []
+    by_name = {_without_kind(image.name): image for image in {*images} - {*masks}}
+    by_place = {_without_folder(image.name): image for image in by_name.values()}
+    pairs = []
+    for mask in masks:
+        counterpart = by_name.get(_without_kind(mask.name))
+        folder = mask.name.lower().split("/")[-2:-1]
+        # "mask" may be a class of faces.
+        if counterpart is None and folder and folder != ["mask"] and _MASK.fullmatch(re.sub(r"[\W_]", "", folder[0])):
+            counterpart = by_place.get(_without_folder(mask.name))
+        if counterpart is not None:
+            pairs.append((mask, counterpart))
+    if not pairs:
+        return []
+    mask, counterpart = pairs[0]
+    doubt = f"{len(pairs):,} file(s) are treated as images of their own, but look like masks"
+    remedy = "move them out of the folder; for segmentation, train your own LightningModule with any strategy"
+    return [f"{doubt}, such as {mask.file} for {counterpart.file}: {remedy}"]
+
+
+def _words(name: str) -> list[str]:
+    return re.findall(r"[^\W_]+", name.rpartition(".")[0].lower())
+
+
+def _without_kind(name: str) -> tuple[str, ...]:
+    return tuple(word for word in _words(name) if not (_MASK.fullmatch(word) or _NEUTRAL.fullmatch(word)))
+
+
+def _without_folder(name: str) -> tuple[str, ...]:
+    *above, file = name.split("/")
+    return *above[:-1], *_without_kind(file)
