@@ -1,4 +1,7 @@
-"""Checkpoints and exports of all low-rank methods from 0.4.0, each for a custom module, a Llama and a ViT."""
+"""Checkpoints and exports of low-rank methods, each for a custom module, a Llama and a ViT.
+
+0.4.0 has written all methods, and 0.5.0 those that can start from the dense weights, with ``init="svd"``.
+"""
 
 import json
 import os
@@ -16,6 +19,7 @@ from tests.releases.families import Net
 from tests.support.trainer_tools import trainer
 
 FILE = FROZEN / "0.4.0" / "low_rank.zip"
+FILE_OF_SVD = FROZEN / "0.5.0" / "low_rank.zip"
 SAVED, STEPS = 5, 7
 METHODS = {
     "crnet": "crnet",
@@ -26,6 +30,7 @@ METHODS = {
     "relora": lowrank.ReLoRA(every=4),
     "grass": lowrank.Grass(every=4),
 }
+WITH_SVD = ("factored", "sltrain")
 
 
 class Task(LightningModule):
@@ -88,24 +93,24 @@ class ViT(Task):
 TASKS = {"custom": Custom, "llama": Llama, "vit": ViT}
 
 
-def fit(task, method, resume):
+def fit(task, method, resume, **options):
     """Train in the working directory, and return the last outputs. A resumed run begins with other weights."""
     torch.manual_seed(int(resume))
     module = TASKS[task]()
     saver = ModelCheckpoint(".", "saved", every_n_train_steps=SAVED)
     saver.dirpath = "run"  # relative, since it is stored
-    made = trainer("auto", 1, max_steps=STEPS, callbacks=[LowRank(2, METHODS[method]), saver])
+    made = trainer("auto", 1, max_steps=STEPS, callbacks=[LowRank(2, METHODS[method], **options), saver])
     made.fit(module, DataLoader(range(100)), ckpt_path="run/saved.ckpt" if resume else None)
     return module.outputs().tolist()
 
 
-def files(folder):
+def files(folder, methods=METHODS, **options):
     for task, kind in TASKS.items():
-        for method in METHODS:
+        for method in methods:
             own = folder / task / method
             own.mkdir(parents=True)
             os.chdir(own)
-            last = fit(task, method, resume=False)
+            last = fit(task, method, resume=False, **options)
             saved = LowRank.load(kind(), "run/saved.ckpt").outputs().tolist()
             export.export_checkpoint("run/saved.ckpt", "model")
             (own / "outputs.json").write_text(json.dumps({"saved": saved, "last": last}))

@@ -1,9 +1,14 @@
-"""Write the frozen files of 0.4.0 that do not exist yet, with the installed package."""
+"""Write the frozen files of 0.4.0 and 0.5.0 that do not exist yet, with the installed package."""
 
-from tests.releases import compared, low_rank, two_nodes
+from functools import partial
+
+from tests.releases import compared, low_rank, servers, settled, two_nodes
 from tests.releases.archives import freeze
 
 
 def main():
-    for module in (two_nodes, low_rank, compared):
+    for module in (two_nodes, low_rank, servers, settled):
         freeze(module.FILE, module.files)
+    freeze(low_rank.FILE_OF_SVD, partial(low_rank.files, methods=low_rank.WITH_SVD, init="svd"))
+    for file in compared.FILES.values():
+        freeze(file, compared.files)

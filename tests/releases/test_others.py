@@ -10,17 +10,20 @@ import pytest
 from lightning_dopt import export, lowrank
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.comparison.records import Records
-from tests.releases import compared, low_rank, two_nodes
+from tests.releases import compared, low_rank, servers, two_nodes
 from tests.releases.archives import contents
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.filterwarnings("ignore")]
 
+LOW_RANK = [pytest.param(low_rank.FILE, method, {}, id=method) for method in low_rank.METHODS]
+LOW_RANK += [pytest.param(low_rank.FILE_OF_SVD, name, {"init": "svd"}, id=f"{name}-svd") for name in low_rank.WITH_SVD]
 
-@pytest.mark.parametrize("method", low_rank.METHODS)
+
+@pytest.mark.parametrize(("file", "method", "options"), LOW_RANK)
 @pytest.mark.parametrize("task", low_rank.TASKS)
-def test_low_rank_models_load_export_and_resume(task, method, tmp_path, monkeypatch):
+def test_low_rank_models_load_export_and_resume(task, file, method, options, tmp_path, monkeypatch):
     pytest.importorskip("peft")
-    archive = zipfile.ZipFile(low_rank.FILE)
+    archive = zipfile.ZipFile(file)
     archive.extractall(tmp_path, [name for name in archive.namelist() if name.startswith(f"{task}/{method}/")])
     monkeypatch.chdir(tmp_path / task / method)
     expected = json.loads(Path("outputs.json").read_text())
@@ -32,20 +35,22 @@ def test_low_rank_models_load_export_and_resume(task, method, tmp_path, monkeypa
     for folder in ("model", "again"):
         model = lowrank.load(folder, make()).model if task == "custom" else lowrank.load(folder)
         assert make().outputs(model).tolist() == saved
-    assert low_rank.fit(task, method, resume=True) == pytest.approx(expected["last"], abs=1e-5)
+    assert low_rank.fit(task, method, resume=True, **options) == pytest.approx(expected["last"], abs=1e-5)
 
 
 @pytest.mark.timeout(300)
-def test_runs_on_two_nodes_of_two_devices_end_at_the_weights_of_their_release(tmp_path):
-    zipfile.ZipFile(two_nodes.FILE).extractall(tmp_path)
+@pytest.mark.parametrize("release", [two_nodes, servers], ids=["0.4.0", "0.5.0"])
+def test_runs_on_several_nodes_end_at_the_weights_of_their_release(release, tmp_path):
+    zipfile.ZipFile(release.FILE).extractall(tmp_path)
     expected = json.loads((tmp_path / "weights.json").read_text())
-    for weights in two_nodes.train(tmp_path, resume=True):
-        for name in two_nodes.RUNS:
+    for weights in release.train(tmp_path, resume=True):
+        for name in release.RUNS:
             assert weights[name] == pytest.approx(expected[name], abs=1e-5), name
 
 
-def test_the_runs_of_a_comparison_open_with_their_curves(tmp_path, monkeypatch):
-    zipfile.ZipFile(compared.FILE).extractall(tmp_path)
+@pytest.mark.parametrize("release", compared.FILES)
+def test_the_runs_of_a_comparison_open_with_their_curves(release, tmp_path, monkeypatch):
+    zipfile.ZipFile(compared.FILES[release]).extractall(tmp_path)
     rows = list(csv.DictReader((tmp_path / "curves.csv").read_text().splitlines()))
     losses = []
     for file in (tmp_path / "runs").iterdir():
@@ -57,8 +62,9 @@ def test_the_runs_of_a_comparison_open_with_their_curves(tmp_path, monkeypatch):
     assert sorted(losses) == sorted(float(row["loss"]) for row in rows)
 
 
-def test_a_comparison_in_an_earlier_folder_keeps_its_runs(tmp_path):
-    zipfile.ZipFile(compared.FILE).extractall(tmp_path)
+@pytest.mark.parametrize("release", compared.FILES)
+def test_a_comparison_in_an_earlier_folder_keeps_its_runs(release, tmp_path):
+    zipfile.ZipFile(compared.FILES[release]).extractall(tmp_path)
     before = contents(tmp_path, "runs/*")
     compared.run(tmp_path)
     assert contents(tmp_path, "runs/*").items() >= before.items()
