@@ -252,6 +252,11 @@ class Plan(Part):
         """Whether its rounds send gradients in place of changes; see :class:`~lightning_dopt.outer.Pooled`."""
         return any(isinstance(sync.outer, Pooled) for sync in self.syncs)
 
+    @property
+    def is_for_slow_links(self) -> bool:
+        """Whether it has the rounds of ``slow_link`` or ``pooled``."""
+        return self.pools or any(sync.isotropic for sync in self.syncs)
+
     def with_options(
         self,
         *,

@@ -11,6 +11,9 @@ from typing import Any
 
 from lightning_dopt._utils.part import Part
 
+_BRIEF = 60
+"""The most characters of a value in a message."""
+
 
 def identity(value: Any) -> Any:
     """Return a value as dictionaries, lists, strings and numbers, which ``torch.load(weights_only=True)`` reads.
@@ -59,6 +62,31 @@ def difference(stored: Any, value: Any, place: str) -> str | None:
         found = None
     # A text of format 0 or 1 has only what repr shows, such as the path of a file instead of its content.
     return None if found is None or stored == parsed(described(value)) else found
+
+
+def change(stored: Any, value: Part) -> str:
+    """Say in a few words how a component differs from a stored identity, such as ``syncs[0].when.n was 2, and is 3``."""
+    place = (difference(stored, value, "") or "").removeprefix(".")
+    then = _in_brief(_at(stored, place))
+    now = _in_brief(_at(identity(value), place))
+    if then == now:
+        return f"{place or 'it'} differs"
+    return f"{place or 'it'} was {then}, and is {now}"
+
+
+def _at(data: Any, place: str) -> Any:
+    """Return the part of an identity at a place that :func:`difference` names."""
+    for name, index in re.findall(r"([^\W\d]\w*)|\[(\d+)\]", place):
+        data = data["arguments"].get(name, {"text": "the default"}) if name else data[int(index)]
+    return data
+
+
+def _in_brief(data: Any) -> str:
+    if isinstance(data, list):
+        return f"a list of {len(data)}"
+    if isinstance(data, dict):
+        return str(data.get("class", data.get("text", "a dictionary")))[:_BRIEF]
+    return repr(data)[:_BRIEF]
 
 
 def _other_argument(stored: Mapping[str, Any], part: Part, place: str) -> str | None:

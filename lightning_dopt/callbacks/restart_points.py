@@ -96,7 +96,7 @@ class RestartPoints(ModelCheckpoint):
             )
         if all(sync.when.at_end for sync in link.plan):
             raise RefusalError(
-                f"RestartPoints: {link.plan!r} has no rounds before its end; use "
+                "RestartPoints: the plan has no rounds before its end; use "
                 'ModelCheckpoint(filename="last", every_n_train_steps=...)'
             )
 

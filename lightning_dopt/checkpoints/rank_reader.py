@@ -196,7 +196,7 @@ class RankReader:
             spares = self._spares(main, tag, lacking)
             absent = self._absent_everywhere(main, tag, reports, spares, complete)
             if absent:
-                disks.agreed(f"cannot read {main.path}", lambda: _read_again(main), RefusalError)
+                self.read_again(main)
                 return None, absent
             rank_zero_info(
                 f"{main.path}: the files of rank(s) {', '.join(map(str, lacking))} are sent from other nodes"
@@ -215,6 +215,10 @@ class RankReader:
         self._fill_references(main, tag, completion, sources, lacking, read_again)
         self.saves.continues(self.paths.here(main.path), tag)
         return completion.state(), []
+
+    def read_again(self, main: Main) -> None:
+        """Have the contents of the main file again, if :meth:`read_own` has released them. Collective."""
+        main.disks.agreed(f"cannot read {main.path}", lambda: _read_again(main), RefusalError)
 
     def _spares(self, main: Main, tag: str, lacking: list[int]) -> dict[str, str]:
         """Return the paths of the sound files that this rank could send to the ranks that lack theirs, by rank."""

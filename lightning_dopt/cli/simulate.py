@@ -25,7 +25,9 @@ from lightning_dopt.engine.forecast import Forecast, forecast
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form
 from lightning_dopt.engine.forecast.means import site_size
 from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.strategies.base.machines import Machines
 from lightning_dopt.strategies.base.replicas import Replicas
+from lightning_dopt.strategies.base.settle import Facts, settle
 from lightning_dopt.sync.what import Gradients
 from lightning_dopt_command.errors import BadInputError
 from lightning_dopt_command.units import as_bytes, as_seconds, model_size
@@ -77,7 +79,7 @@ def _on_machines(asked: Request, arguments: Sequence[str]) -> Plan:
         return plan
     if given.devices < 1 or given.n % given.devices:
         raise BadInputError(f"--devices={given.devices}: must divide the {given.n} ranks")
-    return replicas.arrange(plan, given.n // given.devices, given.devices)
+    return settle(replicas.given(plan), Facts(Machines(given.n // given.devices, given.devices)))
 
 
 def _add_options(parser: OneLine) -> None:

@@ -30,10 +30,10 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import is_overridden
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.base import checks
-from lightning_dopt.strategies.base.clipping import clips_for, with_clipping_of
+from lightning_dopt.strategies.base.clipping import clips_for, largest_norm
 from lightning_dopt.strategies.base.driver import make_engine
-from lightning_dopt.strategies.base.embeddings import with_dense_tables
 from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
+from lightning_dopt.strategies.base.settle import Facts, Given, settle
 from lightning_dopt.strategies.base.weight_copies import CopiesOfWeights
 from lightning_dopt.strategies.base.weights import WeightSwap
 from lightning_dopt.topology import data_weights
@@ -89,22 +89,20 @@ class ModuleSimulation(Simulation):
         self.steps = 0
         self._is_shared = is_shared
         self._clients = Clients(job)
-        plan = job.strategy.plan
-        if data_weights.uncounted(plan):
-            sizes = [size.samples for size in self._clients.sizes]
-            counts = [sum(sizes[first : first + plan.within]) for first in range(0, len(sizes), plan.within)]
-            plan = data_weights.with_weights(plan, counts=counts)
+        given = job.strategy.plan
         if len(set(self._clients.local_steps)) > 1:
-            drawn.check_unequal_steps(plan)
-        self._length = plain_length(plan)
-        self._sample = drawn.sample_of(plan)
+            drawn.check_unequal_steps(given)
+        self._length = plain_length(given)
         count = job.task.ranks
-        if is_shared and self._sample is not None:
-            plan = drawn.among_drawn(plan, self._sample, count)
-            count = len(self._sample.drawn(count, 0))
+        if is_shared and (sample := drawn.sample_of(given)) is not None:
+            count = len(sample.drawn(count, 0))
         self.ranks = [SimulatedRank(self._clients, rank, is_shared) for rank in range(count)]
         first = self.ranks[0]
-        plan = with_dense_tables(with_clipping_of(first.trainer, plan), first.module)
+        examples = [size.samples for size in self._clients.sizes] if data_weights.uncounted(given) else None
+        plan = settle(Given(given), Facts(module=first.module, clip=largest_norm(first.trainer), examples=examples))
+        self._sample = drawn.sample_of(plan)
+        if is_shared and self._sample is not None:
+            plan = drawn.among_drawn(plan, self._sample, job.task.ranks)
         self._clips = not clips_for(first.trainer, plan)
         self._passed: set[int] = set()
         self._resting: set[int] = set()

@@ -256,7 +256,7 @@ class EngineAssembly(EngineState):
     @property
     @override
     def _half_precision(self) -> bool:
-        is_default = self.within_machine or any(sync.isotropic for sync in self.plan)
+        is_default = self.within_machine or (self.plan.is_for_slow_links and not self.is_first_pooled)
         return is_default and suits_large_models(self.began) and mostly_16_bits(self.parameters.values())
 
     @property

@@ -7,7 +7,7 @@ from typing import Any
 
 from lightning_dopt._earlier import defaults, formats
 from lightning_dopt._utils import later as _later
-from lightning_dopt._utils.identity import difference, parsed
+from lightning_dopt._utils.identity import change, difference, identity, parsed
 from lightning_dopt.checkpoints.format import FORMAT, stamp
 from lightning_dopt.comm.world import World
 from lightning_dopt.corrections.base import BoundCorrection
@@ -60,6 +60,8 @@ class EngineState:
     """The format of the release in which the run began."""
     first_edition = False
     """See :attr:`Sender.first_edition`."""
+    is_first_pooled = False
+    """Whether this run of ``pooled`` began in 0.5.0, which did not give it all defaults of ``slow_link``."""
     variates: ControlVariates | None
     """``None`` if this run cannot need any."""
     _begun: bool
@@ -81,6 +83,7 @@ class EngineState:
         before = self._half_precision, self.first_edition
         self.began = defaults.began_in(state)
         self.first_edition = self._has_editions and state.get("first_edition", True)
+        self.is_first_pooled = self.plan.pools and state.get("first_pooled", True)
         if (self._half_precision, self.first_edition) != before:
             self._replace_plan(self.plan)
 
@@ -120,6 +123,8 @@ class EngineState:
         }
         if self._has_editions:
             state["first_edition"] = self.first_edition
+        if self.plan.pools:
+            state["first_pooled"] = self.is_first_pooled
         if defaults.by_rank(self.plan) is not self.plan:
             state["sparse_in_two_levels"] = True
         if self.variates is not None:
@@ -158,6 +163,8 @@ class EngineState:
         }
         if self._has_editions:
             state["first_edition"] = self.first_edition
+        if self.plan.pools:
+            state["first_pooled"] = self.is_first_pooled
         if self.fitter is not None:
             state["rung"] = self.fitter.ladder.index
         return state
@@ -189,11 +196,9 @@ class EngineState:
         """
         state = formats.migrated("engine", state)
         # This comes first, since it may build the runners again.
-        place = self._follow(state)
-        if place is not None:
-            raise RefusalError(
-                f"checkpoint was written by another plan: {state['plan']}, this run has {self._given!r}; {place} differs"
-            )
+        other = self._follow(state)
+        if other is not None:
+            raise RefusalError(f"checkpoint was written by another plan ({other}); load it with the plan that it had")
         if ("fitter" in state) != (self.fitter is not None):
             raise RefusalError(
                 "Plan(fit_link=True): only one of the checkpoint and this run can fit the link; resume with the same "
@@ -225,11 +230,11 @@ class EngineState:
         self._load_late_state(state.get("late"))
 
     def _follow(self, state: dict[str, Any]) -> str | None:
-        """Run the plan of a state in the present format. If that is not the given one, return where they differ."""
+        """Run the plan of a state in the present format. If that is not the given one, say how they differ."""
         stored = state["identity"]["plan"]
         plan = defaults.as_begun(stored, state["defaults"], self._given)
         if plan is None:
-            return difference(stored, defaults.of_format(state["defaults"], self._given), "plan")
+            return change(stored, defaults.of_format(state["defaults"], self._given))
         if "fitter" in state:
             plan = defaults.adapting(plan)
         if not state.get("sparse_in_two_levels"):
@@ -245,8 +250,8 @@ class EngineState:
         self._defaults = FORMAT if wants_given else version
         if wants_given == runs_given:
             return
-        if not wants_given and self.world.rank == 0 and _algorithm(plan) != _algorithm(self._given):
-            defaults.say_continues(_algorithm(plan), _algorithm(self._given))
+        if not wants_given and self.world.rank == 0:
+            _say_continues(plan, self._given)
         self._replace_plan(plan)
 
     def _load_ends(self, ends: dict[str, int]) -> None:
@@ -259,8 +264,14 @@ class EngineState:
                     self.schedule.ends[repr(when)] = end
 
 
-def _algorithm(plan: Plan) -> str:
-    """Describe a plan, with the one change of a default that its text does not show."""
-    if any(sync.topology.site_size is not None for sync in plan) or defaults.by_rank(plan) is not plan:
-        return f"{plan!r} with means in two levels"
-    return repr(plan)
+def _say_continues(begun: Plan, new: Plan) -> None:
+    """Tell the user how the plan of a resumed run differs from that of a new one, if it does."""
+    if repr(begun) != repr(new):
+        defaults.say_continues(f"its earlier defaults ({change(identity(begun), new)})", "the present ones")
+    elif _has_two_levels(begun) != _has_two_levels(new):
+        defaults.say_continues("means in one level", "two")
+
+
+def _has_two_levels(plan: Plan) -> bool:
+    """Return whether a plan has the one changed default that its text does not show."""
+    return any(sync.topology.site_size is not None for sync in plan) or defaults.by_rank(plan) is not plan

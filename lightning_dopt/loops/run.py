@@ -37,11 +37,12 @@ from lightning_dopt.loops.state import RunState
 from lightning_dopt.loops.weights import TrainedWeights
 from lightning_dopt.plan import Plan
 from lightning_dopt.processes import stop_step, watch
-from lightning_dopt.strategies.base import anchor_model, checks, embeddings, machines, start
+from lightning_dopt.strategies.base import anchor_model, checks, machines, start
 from lightning_dopt.strategies.base.driver import LoopDriver, MachineEngine, make_engine
 from lightning_dopt.strategies.base.gain import Gain
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
-from lightning_dopt.strategies.base.replicas import Replicas
+from lightning_dopt.strategies.base.replicas import Replicas, defaults_of, tell, warn_of_other_plan
+from lightning_dopt.strategies.base.settle import Facts, Stored, has_method, obstacle
 from lightning_dopt.strategies.base.user_collectives import UserCollectives
 
 IDLE_PASSES = 100
@@ -66,9 +67,9 @@ class Run(RunState):
         scaler: The ``GradScaler`` of float16 training.
         evaluate: What :meth:`mean_model` and checkpoints hold: ``"anchor"`` is the model of the last round, and sends no weights.
             ``"auto"`` takes it where the mean of all replicas would hold up a run of ``slow_link``.
-            ``None`` means ``"auto"`` with the name ``"slow_link"``, and ``"consensus"`` with any other plan.
+            ``None`` means ``"auto"`` with the names ``"slow_link"`` and ``"pooled"``, and ``"consensus"`` with any other plan.
         offload: Keep anchors, outer optimizers and error memories in main memory; ``"auto"`` if the device is short of memory.
-            ``None`` means ``"auto"`` with the name ``"slow_link"``, and ``False`` with any other plan.
+            ``None`` means ``"auto"`` with the names ``"slow_link"`` and ``"pooled"``, and ``False`` with any other plan.
         timeout: How long a rank waits for others before it raises an error; a number means seconds.
         within: The ranks that form one replica; see :class:`ReplicaStrategy`.
         url: The folder or bucket of a run, as for :class:`SiteStrategy`.
@@ -118,16 +119,17 @@ class Run(RunState):
         self.device = optimizers[0].param_groups[0]["params"][0].device
 
         # Options are checked before this rank waits for any other.
-        is_preset = type(self) is Run and plan == "slow_link"
+        defaults = defaults_of(plan if type(self) is Run else None)
+        self._has_default_evaluation = evaluate is None
         if evaluate is None:
-            evaluate = "auto" if is_preset else "consensus"
+            evaluate = defaults.evaluate
         if offload is None:
-            offload = "auto" if is_preset or self.at_site else False
+            offload = "auto" if self.at_site else defaults.offload
         self._evaluate = check_choice("attach", "evaluate", evaluate, ("consensus", "anchor", "auto"))
         self._offload = check_offload("attach", offload)
         self.timeout = check_duration("attach", "timeout", timeout)
         self._name = plan if isinstance(plan, str) else "attach"
-        self._replicas = Replicas.of_name("attach", self._name, within)
+        self._replicas = Replicas.of_name("attach", plan, within)
         self._may_begin_late = self._replicas.overlaps
         self._among_ranks = self._choose_plan(plan, url, dict(site_options or {}))
         """The plan of the engine. It is :attr:`plan`, except at a site."""
@@ -175,34 +177,51 @@ class Run(RunState):
 
     def _make_world(self) -> ProcessGroupWorld:
         """Connect the ranks for the plan, which follows the machines."""
-        self._per_machine = self.world_size
-        if self.at_site or self.world_size == 1:
+        self._machines = machines.Machines(1, self.world_size)
+        if self.at_site:
             return ProcessGroupWorld(self.timeout)
-        per_machine = machines.ranks_per_machine()
-        if machines.are_numbered():
-            self._per_machine = per_machine
-        self._arrange()
-        if per_machine == self.world_size:
+        found = self._machines
+        if self.world_size > 1:
+            found = machines.of_launcher()
+            if machines.are_numbered():
+                self._machines = found
+        if 1 < self._among_ranks.within < self.world_size:
+            found.refuse_scattered(f"attach(within={self._among_ranks.within})")
+        self._settle()
+        if found.count == 1:
             return ProcessGroupWorld(self.timeout)
         by_gloo = machines.crosses_by_gloo(self._among_ranks, self.world_size)
         world = ProcessGroupWorld(self.timeout, "gloo" if by_gloo else None)
-        world.per_machine = per_machine
+        world.per_machine = found.size
         if by_gloo:
             world.site_backend = groups.fastest_backend(self.device)
         return world
 
-    def _arrange(self, begun: str | None = None) -> bool:
-        """Fit the plan to the machines, or to the text of a resumed run's plan. Return whether that is a change."""
+    @property
+    def _facts(self) -> Facts:
+        return Facts(self._machines, self.loop.module)
+
+    def _settle(self, stored: Stored | None = None) -> bool:
+        """Fit the plan to the machines and the model, or to a resumed run. Return whether that is a change."""
         before = self._among_ranks
-        count = self.world_size // self._per_machine
-        plan = self._replicas.arrange(before, count, self._per_machine, self.loop.module, begun)
+        given = self._replicas.given(before)
+        plan = self._replicas.settle(given, self._facts, stored)
         self.plan = self._among_ranks = plan
-        if plan == before:
+        if stored is not None and plan == before:
             return False
-        self._may_clip_first = all(sync.what.slot != "gradients" for sync in plan.between_replicas())
-        if self._replicas.notice:
-            rank_zero_info(f"{self._name}: {self._replicas.notice}")
+        if plan.within != given.plan.within:
+            self._may_clip_first = all(sync.what.slot != "gradients" for sync in given.plan)
+        tell(self._name, given, self._facts, plan)
         return True
+
+    def obstacle_to_resume(self, stored: Stored) -> str:
+        """Say why the state of a stored plan does not suit this run; nothing if it does."""
+        if self.at_site:
+            return ""
+        given = self._replicas.given(self._among_ranks)
+        if given.follows_machines and stored.within > 1:
+            self._machines.refuse_scattered(f"the checkpoint has replicas of {stored.within} ranks")
+        return obstacle(given, self._facts, stored)
 
     def _make_engine(self, index: OptimizerIndex) -> Engine:
         engine_class = MachineEngine if self.at_site else Engine
@@ -216,7 +235,6 @@ class Run(RunState):
         if site_options:
             raise RefusalError(f"attach(site_options={site_options!r}): needs an address, `dopt host` or `dopt join`")
         plan = as_part("attach", "plan", plan, Plan, plans.published())
-        plan = embeddings.with_dense_tables(plan, self.loop.module)
         if self._evaluate == "anchor":
             anchor_model.check_anchors("attach", plan)
         checks.refuse_unmeasured_errors(plan, [])
@@ -435,7 +453,7 @@ class Run(RunState):
     def _tell_gain(self) -> None:
         if self._gain is None or self.at_site or self.world_size == 1:
             return
-        if line := self._gain.line(self.step, self.engine, self.gather):
+        if line := self._gain.line(self.step, self.gather, self.engine, self.loop.module):
             rank_zero_info(line)
 
     def _disconnect(self) -> None:
@@ -518,13 +536,20 @@ class Run(RunState):
         """Continue exactly where :meth:`state_dict` was taken on this rank."""
         self.engine.run(self.engine.wait_pending())
         # A run keeps the replicas that it began with, even if its ranks now lie on other machines.
-        if not self.at_site and self._arrange(state["engine"]["plan"]):
+        if not self.at_site and self._settle(Stored.of_engine(state["engine"])):
             self._reconnect()
         if self.driver.resume_leaving_out(state.get("unstepped", ())):
             self._reconnect()
         saving.load_replica_state(self, state)
+        self._keep_evaluation()
         self._mean.result_step = self.step if state.get("is_result") else None
         self._started = True
+
+    def _keep_evaluation(self) -> None:
+        """Evaluate the model that a resumed run began with, since the final model depends on that."""
+        if self.engine.is_first_pooled and self._has_default_evaluation and not self.at_site:
+            self._mean = MeanModel(self, "consensus")
+            self.consensus = self._mean.make_consensus()
 
     def save(self, path: Any, **more: Any) -> None:
         """Save the mean model in ``path``, and each rank's state in ``path.replicas/``.
@@ -591,10 +616,13 @@ class Run(RunState):
 
     def read(self, path: Any, restore: Callable[[State], None], exact: bool = True, **options: Any) -> None:
         """Call ``restore`` with the state that this rank has written, and continue; or else with that of the mean model."""
-        loaded = saving.read(self, path, exact, options)
+        loaded = saving.read(self, path, exact, options, self.obstacle_to_resume)
         restore(loaded.contents)
         if loaded.replica is not None:
             self.load_state_dict(loaded.replica)
+        elif loaded.obstacle:
+            warn_of_other_plan(path, loaded.obstacle, " and random states")
+            self._continue_from_mean(loaded)
         elif loaded.pointer:
             rank_zero_warn(
                 f"{path} has no replicas for these ranks: all ranks resume from the mean model, with rank 0's optimizer"
@@ -609,8 +637,10 @@ class Run(RunState):
     def _continue_from_mean(self, loaded: saving.LoadedCheckpoint) -> None:
         self.engine.run(self.engine.wait_pending())
         self._reconnect()
-        if loaded.same_runtime:
+        stored = Stored.of_pointer(loaded.pointer)
+        if loaded.same_runtime and (self.at_site or has_method(self._replicas.given(self.plan), self._facts, stored)):
             self.engine.load_schedules(loaded.pointer["schedules"])
+            self._keep_evaluation()
         self.loop.step = loaded.pointer.get("step", self.engine.step)
         self._started = True
 

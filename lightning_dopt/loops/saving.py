@@ -15,6 +15,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import conform_states
 from lightning_dopt.loops import extras
 from lightning_dopt.loops.state import RunState
+from lightning_dopt.strategies.base.settle import Stored
 
 State = dict[str, Any]
 
@@ -35,6 +36,8 @@ class LoadedCheckpoint(NamedTuple):
     """Whether the saved run and this one both have fixed ranks, or are both at a site."""
     interrupted_at: int | None
     """The step, if one rank has saved the file alone."""
+    obstacle: str
+    """Why the files of the ranks do not suit the run's plan, if they do not."""
 
 
 # ---------------------------------------------------------------------- contents
@@ -135,8 +138,8 @@ def write(run: RunState, path: Any, state: Callable[[], State], own_state: Calla
     run.store.commit_state(save, mean, write_main, None)
 
 
-def read(run: RunState, path: Any, exact: bool, options: State) -> LoadedCheckpoint:
-    """Read this rank's file if ``exact`` is set and the checkpoint is of the same ranks, and else the main file. Collective."""
+def read(run: RunState, path: Any, exact: bool, options: State, obstacle: Callable[[Stored], str]) -> LoadedCheckpoint:
+    """Read this rank's file if ``exact`` is set and the ranks and the plan are the same, or else the main file. Collective."""
     run.store.all_load = True
     with plain.allowed():
         main = run.store.find(path, partial(run.checkpoint_io.load_checkpoint, **options), KEY, "replicas")
@@ -145,13 +148,20 @@ def read(run: RunState, path: Any, exact: bool, options: State) -> LoadedCheckpo
             pointer = main.entry
         same_runtime = pointer.get("at_site", False) == run.at_site
         own = None
+        reason = ""
         with replica_files.same_format(path, pointer):
             if same_runtime and pointer.get("world_size") == run.world_size:
                 own = run.store.read_own(main, pointer["replicas"])[0]
+            if own is not None:
+                # All ranks have the same plan, and so decide alike.
+                reason = obstacle(Stored.of_engine(own[KEY]["engine"]))
+        if reason:
+            own = None
+            run.store.read_again(main)
         state = own or run.store.whole(main)
 
     # The loop gets only the entries that it has saved itself.
     entry = state.pop(KEY, None)
     interrupted_at = state.pop(INTERRUPTED, None)
     replica = entry if own is not None else None
-    return LoadedCheckpoint(state, replica, pointer, same_runtime, interrupted_at)
+    return LoadedCheckpoint(state, replica, pointer, same_runtime, interrupted_at, reason)

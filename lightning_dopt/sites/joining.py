@@ -14,7 +14,7 @@ from itertools import count, islice
 from typing import Any, TypeVar
 
 from lightning_dopt._earlier.defaults import as_begun
-from lightning_dopt._utils.identity import difference, identity
+from lightning_dopt._utils.identity import change, identity
 from lightning_dopt.errors import RefusalError, as_refusal
 from lightning_dopt.plan import Plan
 from lightning_dopt_command.store import places, series
@@ -265,9 +265,8 @@ def _match_plan(url: str, run: Mapping[str, Any], plan: Plan) -> int | None:
             return None
         if begun is not None:
             return version
-    place = difference(run["plan"], plan, "plan")
     raise RefusalError(
-        f"{url}: {place} differs from the run's; use its plan, or a different address: {run['plan_text']}"
+        f"{url}: the plan differs from the run's ({change(run['plan'], plan)}); use its plan, or a different address"
     )
 
 

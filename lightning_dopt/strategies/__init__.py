@@ -92,11 +92,11 @@ class _Entry:
 
 
 _TABLE = {
-    "slow_link": _Entry(SlowLinkStrategy, preset={"within": "auto"}),
-    "pooled": _Entry(PooledStrategy, preset={"within": "auto"}),
+    "slow_link": _Entry(SlowLinkStrategy),
+    "pooled": _Entry(PooledStrategy),
     "local_sgd": _Entry(LocalSGDStrategy),
     "diloco": _Entry(DiLoCoStrategy),
-    "gossip": _Entry(GossipStrategy, preset={"within": "auto", "order": "auto"}),
+    "gossip": _Entry(GossipStrategy),
     "weighted_gossip": _Entry(WeightedGossipStrategy),
     "compressed_ddp": _Entry(CompressedDDPStrategy),
     "lo_fi": _Entry(LoFiStrategy),

@@ -16,6 +16,7 @@ from lightning_dopt.plans.gossip import CorrectionName, Order
 from lightning_dopt.strategies.base.keywords import (
     ReplicaOptions,
 )
+from lightning_dopt.strategies.base.replicas import defaults_of
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.topology import NodeRule, UndirectedGraph
 from lightning_dopt.topology.base import Topology
@@ -30,13 +31,16 @@ class GossipStrategy(ReplicaStrategy):
         trainer = Trainer(devices=8, max_steps=1000, strategy=strategy)
         trainer.fit(module, data)
 
+    Without a topology, the devices of each node form one replica, as under ``strategy="gossip"``. With one, each rank is a
+    replica unless you pass ``within``.
+
     Args:
         topology: With whom a rank exchanges, such as ``Ring()``; ``None`` means ``OnePeerExponential()``, one neighbor per step.
         codec: Packs what is sent, such as ``Int8()``; a lossy compressor is wrapped in ``Difference``. ``None`` sends float32.
         correction: Removes the bias of non-IID data: ``"exact_diffusion"`` or ``"gradient_tracking"``; ``"none"`` does not.
         order: ``"atc"`` averages after the optimizer step, ``"cta"`` before the forward pass, ``"awc"`` while computing;
-            ``None`` is what suits the correction. ``"auto"`` is the same, but ``"awc"`` on several machines without a correction.
-            ``strategy="gossip"`` sets it, and ``within="auto"``.
+            ``"auto"`` is what suits the correction, and ``"awc"`` on several machines without one. ``None`` is the same, except
+            that it never chooses ``"awc"`` for the machines if you give a topology or ``within=1``.
         sync_every: Optimizer steps between two averages, at least 1.
         rounds: Exchanges with neighbors per average, at least 1; more bring replicas closer together and send more.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``.
@@ -55,9 +59,12 @@ class GossipStrategy(ReplicaStrategy):
         **options: Unpack[ReplicaOptions],
     ) -> None:
         plan = plans.gossip(topology, codec, correction, None if order == "auto" else order, sync_every, rounds)
+        # A topology counts the ranks that the user has in mind, so it gets none of the defaults for machines.
+        defaults = defaults_of("gossip" if topology is None and options.get("within") != 1 else plan)
+        if options.get("within") is None:
+            options["within"] = defaults.within
         super().__init__(plan=plan, **options)
-        if order == "auto":
-            self._replicas.overlaps = True
+        self._replicas.overlaps = order == "auto" or (order is None and defaults.overlaps)
 
 
 class WeightedGossipStrategy(ReplicaStrategy):

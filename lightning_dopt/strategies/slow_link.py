@@ -19,6 +19,7 @@ from lightning_dopt.strategies.base.keywords import (
     PooledOptions,
     SlowLinkOptions,
 )
+from lightning_dopt.strategies.base.replicas import SLOW_LINK
 from lightning_dopt.strategies.replica import ReplicaStrategy
 
 _OF_THE_PLAN = ("sync_every", "fragments", "overlap", "bits", "codec", "lr", "outer", "outer_lr", "outer_momentum")
@@ -31,7 +32,7 @@ class SlowLinkStrategy(ReplicaStrategy):
 
     .. code-block:: python
 
-        strategy = SlowLinkStrategy(within="auto")  # the same as Trainer(strategy="slow_link")
+        strategy = SlowLinkStrategy()  # the same as Trainer(strategy="slow_link")
         trainer = Trainer(devices=1, num_nodes=2, max_steps=1000, strategy=strategy)
         trainer.fit(module, data)
 
@@ -50,8 +51,8 @@ class SlowLinkStrategy(ReplicaStrategy):
         bits: Bits per parameter, 4 or 1; ``None`` means 4.
         codec: Packs what is sent, instead of ``bits``.
         within: Consecutive ranks with fast links between them, such as the devices of one machine: they average gradients in
-            every step, and only the rounds use the slow links. 1 makes every rank a replica of its own. ``"auto"``, which
-            ``strategy="slow_link"`` sets, means the devices of a node if there are several nodes, and 1 otherwise.
+            every step, and only the rounds use the slow links. 1 makes every rank a replica of its own. ``"auto"``
+            means the devices of a node if there are several nodes, and 1 otherwise.
         outer: The rule, if not ``BoundedNesterov()``: its constants, the roles of parameters, the kind of the optimizer.
         evaluate: The model that is validated; see :class:`ReplicaStrategy`.
         offload: Whether the state of rounds is kept in main memory; see :class:`ReplicaStrategy`.
@@ -85,10 +86,10 @@ class SlowLinkStrategy(ReplicaStrategy):
         overlap: int | None = None,
         bits: int | None = None,
         codec: OrName[Codec] | None = None,
-        within: int | Literal["auto"] = 1,
+        within: int | Literal["auto"] = SLOW_LINK.within,
         outer: Outer | None = None,
-        evaluate: Literal["auto", "consensus", "anchor", "local"] = "auto",
-        offload: Offload = "auto",
+        evaluate: Literal["auto", "consensus", "anchor", "local"] = SLOW_LINK.evaluate,
+        offload: Offload = SLOW_LINK.offload,
         **options: Unpack[SlowLinkOptions],
     ) -> None:
         _private.let_take_mps(SlowLinkStrategy)
@@ -145,7 +146,7 @@ class PooledStrategy(SlowLinkStrategy):
 
     .. code-block:: python
 
-        strategy = PooledStrategy(within="auto")  # the same as Trainer(strategy="pooled")
+        strategy = PooledStrategy()  # the same as Trainer(strategy="pooled")
         trainer = Trainer(devices=1, num_nodes=2, max_steps=1000, strategy=strategy)
         trainer.fit(module, data)
 
@@ -178,9 +179,9 @@ class PooledStrategy(SlowLinkStrategy):
         overlap: int | None = None,
         bits: int | None = None,
         codec: OrName[Codec] | None = None,
-        within: int | Literal["auto"] = 1,
-        evaluate: Literal["auto", "consensus", "anchor", "local"] = "auto",
-        offload: Offload = "auto",
+        within: int | Literal["auto"] = SLOW_LINK.within,
+        evaluate: Literal["auto", "consensus", "anchor", "local"] = SLOW_LINK.evaluate,
+        offload: Offload = SLOW_LINK.offload,
         **options: Unpack[PooledOptions],
     ) -> None:
         super().__init__(

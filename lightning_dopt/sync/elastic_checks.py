@@ -30,9 +30,7 @@ def check_elastic(plan: Plan, owner: str, *, robust: bool = False, back_to_back:
         ValueError: the plan does not support elastic training; the message names an alternative.
     """
     if not plan.syncs:
-        raise RefusalError(
-            f"{owner}(plan={plan!r}): has no sync, so workers would never average; use plans.diloco(...)"
-        )
+        raise RefusalError(f"{owner}(plan=...): has no sync, so workers would never average; use plans.diloco(...)")
     if plan.corrections:
         raise RefusalError(
             f"{owner}(plan=...): {plan.corrections[0]!r} depends on the other workers; use a plan without "

@@ -55,10 +55,11 @@ def test_it_trains(name: str) -> None:
     assert far() < near
 
 
+@pytest.mark.parametrize("saved", [6, 7], ids=["after a round", "within a round"])
 @pytest.mark.parametrize("name", MADE)
-def test_a_saved_engine_goes_on_as_if_nothing_had_happened(name: str) -> None:
-    whole = made(name).run(11)
-    first = made(name).run(6)
+def test_a_saved_engine_goes_on_as_if_nothing_had_happened(name: str, saved: int) -> None:
+    whole = made(name).run(saved + 5)
+    first = made(name).run(saved)
     lockstep([engine.wait_pending() for engine in first.engines])
     again = made(name)
     for k in range(N):

@@ -4,6 +4,7 @@ import math
 import warnings
 from contextlib import nullcontext
 from functools import partial
+from unittest import mock
 
 import pytest
 import torch
@@ -12,6 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_dopt as dopt
+from lightning_dopt.comm import lockstep
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.sites.model import read_model
 from tests.support.hosted_scripts import findings, hosted
@@ -47,24 +49,53 @@ def simulated(plan, ranks=4, order=SORTED, optimizer=ADAMW, init=start, clip=mat
     return dopt.Simulation(plan, ranks, init, backward, optimizer)
 
 
-def test_it_equals_muon_and_adam_on_the_batches_of_a_round():
+@pytest.mark.parametrize(
+    ("table", "bound"), [(None, 0.8), ("last", 0.8), (None, 0.05)], ids=["plain", "table", "bound"]
+)
+def test_it_equals_muon_and_adam_on_the_batches_of_a_round(table, bound):
     weights = {name: weight.requires_grad_() for name, weight in start().items()}
-    first, second = dict.fromkeys(weights, 0.0), 0.0
+    first, second = dict.fromkeys(weights, 0.0), dict.fromkeys(weights, 0.0)
     for turn in range(1, 4):
         total = sum(loss(weights, 4 * turn - back) for back in range(4)) / 4
         for name, gradient in zip(weights, torch.autograd.grad(total, list(weights.values())), strict=True):
             first[name] = 0.6 * first[name] + 0.4 * gradient
             direction = 0.6 * first[name] + 0.4 * gradient
-            if name == "bias":
-                second = 0.9 * second + 0.1 * gradient**2
-                step = 2 * direction / (1 - 0.6 ** (turn + 1)) / ((second / (1 - 0.9**turn)).sqrt() + 1e-8)
+            size = 2 * RATE
+            if name in ("bias", table):
+                second[name] = 0.9 * second[name] + 0.1 * gradient**2
+                step = 2 * direction / (1 - 0.6 ** (turn + 1)) / ((second[name] / (1 - 0.9**turn)).sqrt() + 1e-8)
             else:
                 left, values, right = torch.linalg.svd(direction / direction.norm(), full_matrices=False)
                 for _ in range(5):
                     values = 3.4445 * values - 4.775 * values**3 + 2.0315 * values**5
                 step = left * values @ right * max(direction.shape) ** 0.5
-            weights[name].data = math.exp(-4 * RATE * DECAY) * weights[name].data - 2 * RATE * step
-    torch.testing.assert_close(simulated(EXACT()).run(12).replicas, [weights] * 4)
+                size = min(size, bound / direction.shape[1] ** 0.5)
+            weights[name].data = math.exp(-4 * RATE * DECAY) * weights[name].data - size * step
+
+    plan = dopt.plans.slow_link(4, fragments=1, overlap=0, codec="identity", outer=dopt.outer.Pooled(bound=bound))
+    engines = partial(dopt.Engine, roles={table: "table"} if table else {})
+    with mock.patch("lightning_dopt.engine.simulate.Engine", engines):
+        run = simulated(plan)
+    torch.testing.assert_close(run.run(12).replicas, [weights] * 4)
+
+
+def test_a_step_that_one_rank_skips_is_left_out_of_its_mean_only():
+    def trained(skips):
+        def backward(rank, weights, step):
+            weights["bias"].grad = torch.full((32,), 1.0 - 1.9 * rank, dtype=torch.float64)
+
+        run = dopt.Simulation(EXACT(), 2, start, backward, ADAMW)
+        for step in range(4):
+            for rank, optimizer in enumerate(run.optimizers):
+                backward(rank, run.replicas[rank], step)
+                # A scaler that finds an overflow does not call the optimizer.
+                if not (skips and rank == 0 and step == 1):
+                    optimizer.step()
+            lockstep([engine.after_step() for engine in run.engines])
+        return run.replicas[0]["bias"]
+
+    assert (trained(False) < start()["bias"] * math.exp(-4 * RATE * DECAY)).all()
+    torch.testing.assert_close(trained(True), trained(False))
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,7 @@ def test_a_run_keeps_its_transport_behind_another_link():
 
 def test_earlier_defaults_are_only_for_runs_that_began_with_them():
     bare = dopt.Plan([dopt.Sync(dopt.Every(2), codec=dopt.Int8(), transport="all_gather")])
-    with pytest.raises(ValueError, match=r"another plan: .*; plan\.syncs\[0\]\.codec differs$"):
+    with pytest.raises(ValueError, match=r"another plan \(syncs\[0\]\.codec was Int8, and is ErrorFeedback\);"):
         resumed(bare, dopt.Plan([dopt.Sync(dopt.Every(2), codec=dopt.Int8())]))
 
 
@@ -79,7 +79,7 @@ def test_arguments_of_a_custom_component():
 
     assert torch.equal(*resumed(plan([2, 6]), plan((2, 6))))
     long = torch.arange(2000)  # its text leaves out the middle
-    with pytest.raises(ValueError, match=r"plan\.syncs\[0\]\.when\.steps differs"):
+    with pytest.raises(ValueError, match=r"syncs\[0\]\.when\.steps differs"):
         resumed(plan(long), plan(long.index_fill(0, torch.tensor(1000), 0)))
 
 

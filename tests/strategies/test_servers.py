@@ -1,11 +1,6 @@
 """Two nodes of two devices under each loop: the defaults, their lines, and the bytes between the nodes."""
 
-import logging
-import os
 import re
-import warnings
-from contextlib import contextmanager
-from unittest import mock
 
 import pytest
 import torch
@@ -13,8 +8,8 @@ from lightning.fabric import Fabric
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
-from lightning_dopt.strategies.base.replicas import Replicas
 from lightning_dopt_command.units import as_bytes
+from tests.support.nodes import listening, place
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, trainer
 
 STEPS = 6
@@ -31,21 +26,9 @@ def batches(rank, ranks):
     return [(each, each.sum(1, keepdim=True).sin()) for each in x]
 
 
-@contextmanager
-def listening():
-    lines = []
-    with (
-        mock.patch.object(logging.Logger, "info", lambda _, line, *a, **k: lines.append(str(line))),
-        warnings.catch_warnings(record=True) as caught,
-    ):
-        warnings.simplefilter("always")
-        yield lines
-    lines += [str(each.message) for each in caught]
-
-
 def on_nodes(job, devices=2):
     def placed(rank):
-        os.environ.update(NODE_RANK=str(rank // devices), LOCAL_RANK=str(rank % devices), LOCAL_WORLD_SIZE=str(devices))
+        place(rank, devices)
         with listening() as lines:
             result = job(rank, devices)
         return result, "\n".join(lines)
@@ -118,7 +101,7 @@ def test_two_nodes_equal_two_ranks_with_twice_the_batch_in_each_loop(name):
         assert (found - right).norm() < 1e-3 * way
         assert ("2 devices form one replica" in said) == (options != {"within": 2})
         assert ("machines gossip while they compute" in said) == (name == "gossip")
-        assert said.count(f"to the others, where DDP would have sent {as_bytes(STEPS * 1.5 * MODEL)}, and waited") == 1
+        assert said.count(f"to the others, where DDP would have sent {as_bytes(STEPS * MODEL)}, and waited") == 1
         assert "times as much" not in said
 
 
@@ -150,21 +133,3 @@ def test_a_default_that_cannot_pay_off_says_so(make, words):
     _, said = on_nodes(with_trainer(make, lambda: Regressor(optimizer=adam)), devices=1)
     assert all(each in said for each in words)
     assert words or "uncompressed" not in said
-
-
-@pytest.mark.parametrize(
-    ("plan", "within"),
-    [
-        *(
-            (plans.published()[name](), 4)
-            for name in ("powersgd", "efficient_adam", "dion", "demo", "distributed_lion")
-        ),
-        *((plans.published()[name](), 1) for name in ("gossip", "local_sgd", "diloco", "masha")),
-        (dopt.Plan([dopt.Sync(what="gradients", combine=dopt.Median())]), 1),
-        (dopt.Plan([dopt.Sync(what=dopt.Gradients("body.*"))]), 1),
-    ],
-)
-def test_only_equal_replicas_are_joined_without_being_asked(plan, within):
-    assert Replicas("it", None).arrange(plan, 2, 4).within == within
-    assert Replicas("it", 1).arrange(plan, 2, 4) is plan
-    assert Replicas("it", "auto", overlaps=True).arrange(plan, 1, 4, module()) is plan

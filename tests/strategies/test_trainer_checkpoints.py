@@ -211,10 +211,6 @@ def test_unreadable_checkpoints_give_one_line(tmp_path: Path) -> None:
         fitter.fit(Regressor(), regression())
         fitter.save_checkpoint(tmp_path / "x.ckpt")
         torch.distributed.barrier()
-        other = trainer(ReplicaStrategy(plan=plans.local_sgd(3)), max_steps=3)
-        with pytest.raises(ValueError, match=r"^checkpoint was written by another plan: .*Every\(n=3\).*$") as error:
-            other.fit(Regressor(), regression(), ckpt_path=tmp_path / "x.ckpt")
-        assert "\n" not in str(error.value)
         replica = folders(tmp_path / "x.ckpt")[0] / f"0000{rank}-of-00002.ckpt"
         replica.write_bytes(replica.read_bytes()[:200])
         with pytest.raises(ValueError, match=r"^cannot read the checkpoint .*-of-00002.ckpt: .+") as error:
@@ -364,7 +360,7 @@ def test_saving_after_fit_when_a_sync_of_the_optimizer_ended_it(tmp_path: Path) 
 
 
 def test_another_policy_for_buffers_is_refused_on_resume(tmp_path: Path) -> None:
-    """Where it matters: not without buffers, and another plan is named first."""
+    """Where it matters: not without buffers, and not for another plan, which starts again."""
 
     def job(rank: int) -> None:
         def resume(policy: str, net: Any = noisy_net, plan: Plan = PLAN) -> Any:
@@ -382,10 +378,7 @@ def test_another_policy_for_buffers_is_refused_on_resume(tmp_path: Path) -> None
             )
             with pytest.raises(ValueError, match=words):
                 resume(other)
-            with pytest.raises(
-                ValueError, match=r"^checkpoint was written by another plan: .*, this run has .*\(n=4\).*$"
-            ):
-                resume(other, plan=plans.local_sgd(4))
+            assert resume(other, plan=plans.local_sgd(4)) == 3
             assert resume(policy) == 3
         fitter = trainer(ReplicaStrategy(plan=PLAN), max_steps=2)
         fitter.fit(Regressor(mlp), regression())

@@ -9,9 +9,18 @@ from lightning_dopt.lightning import is_overridden
 from lightning_dopt.plan import Plan
 
 
-def with_clipping_of(trainer: Any, plan: Plan) -> Plan:
-    """Give such a plan the Trainer's largest norm as its option ``clip``, unless it has one."""
-    wanted = _wanted(trainer, plan)
+def largest_norm(trainer: Any) -> float | None:
+    """Return the norm that the Trainer would clip gradients to, unless it clips in another way."""
+    if not trainer.gradient_clip_val or trainer.gradient_clip_algorithm == "value":
+        return None
+    if is_overridden("configure_gradient_clipping", trainer.lightning_module):
+        return None
+    return float(trainer.gradient_clip_val)
+
+
+def with_clip(plan: Plan, norm: float | None) -> Plan:
+    """Give such a plan a largest norm as its option ``clip``, unless it has one."""
+    wanted = _wanted(plan, norm)
     if wanted is None or any(isinstance(correction, ClipLocal) for correction in plan.corrections):
         return plan
     return plan._with(corrections=[wanted, *plan.corrections])
@@ -19,13 +28,10 @@ def with_clipping_of(trainer: Any, plan: Plan) -> Plan:
 
 def clips_for(trainer: Any, plan: Plan) -> bool:
     """Return whether the plan does what the Trainer's option asks for, so that the Trainer must not clip again."""
-    return _wanted(trainer, plan) in plan.corrections
+    return _wanted(plan, largest_norm(trainer)) in plan.corrections
 
 
-def _wanted(trainer: Any, plan: Plan) -> ClipLocal | None:
-    if not trainer.gradient_clip_val or not any(correction.directs for correction in plan.corrections):
+def _wanted(plan: Plan, norm: float | None) -> ClipLocal | None:
+    if norm is None or not any(correction.directs for correction in plan.corrections):
         return None
-    is_custom = is_overridden("configure_gradient_clipping", trainer.lightning_module)
-    if is_custom or trainer.gradient_clip_algorithm == "value":
-        return None
-    return ClipLocal(trainer.gradient_clip_val)
+    return ClipLocal(norm)

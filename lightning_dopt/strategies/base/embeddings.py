@@ -8,9 +8,7 @@ from typing import Any
 
 from torch import nn
 
-from lightning_dopt._earlier.defaults import is_text_of
 from lightning_dopt.corrections import MatrixStep
-from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.plan import Plan
 from lightning_dopt.sync.what import matches
 
@@ -33,33 +31,31 @@ def tables(module: nn.Module) -> list[str]:
     return [name for name, p in module.named_parameters() if id(p) in weights and p.requires_grad]
 
 
-def with_dense_tables(plan: Plan, module: nn.Module, begun: str | None = None) -> Plan:
-    """Return a plan that leaves the module's :func:`tables` to its optimizer, like the parameters that its pattern excepts.
-
-    Args:
-        plan: Any plan. It is returned unchanged unless it takes matrix steps on all parameters but some.
-        module: The module.
-        begun: The text of the plan in the checkpoint of a resumed run, which continues as it began.
-    """
-    # Such a plan has two patterns: "!a|b" selects the parameters with matrix steps, and "a|b" all others.
-    steps = [correction for correction in plan.corrections if isinstance(correction, MatrixStep)]
-    matrices = next((step.match for step in steps if step.match.startswith("!")), None)
+def missed_tables(plan: Plan, module: nn.Module) -> tuple[str, ...]:
+    """Return the :func:`tables` that would get matrix steps, if a plan takes these on all parameters but some."""
+    matrices = _pattern_of_matrices(plan)
     if matrices is None:
+        return ()
+    return tuple(name for name in tables(module) if matches(name, matrices))
+
+
+def with_tables(plan: Plan, names: tuple[str, ...]) -> Plan:
+    """Return a plan that leaves these parameters to the optimizer, like those that its pattern excepts."""
+    matrices = _pattern_of_matrices(plan)
+    if matrices is None or not names:
         return plan
     dense = matrices.removeprefix("!")
-    if not any(sync.what.match == dense for sync in plan):
-        return plan
-    missed = [name for name in tables(module) if matches(name, matrices)]
-    if not missed:
-        return plan
-    if begun is not None and is_text_of(begun, plan):
-        rank_zero_warn(
-            f"the resumed run continues as it began, with matrix steps for {missed[0]!r}; a new run would leave embeddings and "
-            "the output layer to the optimizer"
-        )
-        return plan
-    with_tables = "|".join([dense, *map(glob.escape, missed)])
-    return _with_patterns(plan, {matrices: f"!{with_tables}", dense: with_tables})
+    wider = "|".join([dense, *map(glob.escape, names)])
+    return _with_patterns(plan, {matrices: f"!{wider}", dense: wider})
+
+
+def _pattern_of_matrices(plan: Plan) -> str | None:
+    # Such a plan has two patterns: "!a|b" selects the parameters with matrix steps, and "a|b" all others.
+    for step in plan.corrections:
+        if isinstance(step, MatrixStep) and step.match.startswith("!"):
+            has_others = any(sync.what.match == step.match.removeprefix("!") for sync in plan)
+            return step.match if has_others else None
+    return None
 
 
 def _with_patterns(plan: Plan, patterns: dict[str, str]) -> Plan:

@@ -4,10 +4,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from typing import Any
+
+from torch import nn
 
 from lightning_dopt.comm.ledger import Ledger, all_reduce_bytes
 from lightning_dopt.engine import Engine
 from lightning_dopt_command.units import as_bytes
+
+_LITTLE = 0.05
+"""The share of the bytes or of the time that is not worth another strategy."""
+_MUCH = 0.2
+"""The share of the time from which waiting for another rank is worth a sentence."""
 
 
 class Gain:
@@ -27,28 +35,60 @@ class Gain:
         self._waited = ledger.stall_s
 
     def line(
-        self, step: int, engine: Engine | None = None, gather: Callable[[int], Mapping[int, int]] | None = None
+        self,
+        step: int,
+        gather: Callable[[Any], Mapping[int, Any]] | None = None,
+        engine: Engine | None = None,
+        module: nn.Module | None = None,
     ) -> str:
-        """Return the line of rank 0; it is empty without a step. Collective if machines have several ranks.
+        """Return the line of rank 0; it is empty without a step. Collective.
 
         Args:
             step: The number of steps that are complete.
+            gather: Returns plain data of each rank, if all can still answer.
             engine: Has the whole model, as a rank of DDP would. Without it, DDP's bytes are not known.
-            gather: Returns a number of each rank, if all can still answer.
+            module: That model, for its buffers.
         """
         ledger = self._ledger
         steps = step - self._step
         if steps <= 0:
             return ""
-        sent = f"rank 0 sent {as_bytes(ledger.bytes + ledger.overhead - self._sent)}"
-        if engine is not None and gather is not None and engine.world.per_machine > 1:
-            by_rank = gather(ledger.crossing - self._crossing)
-            leaving = sum(by_rank[rank] for rank in range(engine.world.per_machine))
-            sent = f"this machine sent {as_bytes(leaving)} to the others"
+        own_share = (ledger.stall_s - self._waited) / (time.perf_counter() - self._began)
+        own = (ledger.crossing - self._crossing, own_share)
+        reports = {0: own} if gather is None else gather(own)
+
+        sent = ledger.bytes + ledger.overhead - self._sent
+        text = f"rank 0 sent {as_bytes(sent)}"
+        per_machine = 1 if engine is None or gather is None else engine.world.per_machine
+        if per_machine > 1:
+            sent = sum(reports[rank][0] for rank in range(per_machine))
+            text = f"this machine sent {as_bytes(sent)} to the others"
+        has_saved = True
         if engine is not None:
-            # A ring leaves a machine once, so this is the figure of a rank and of a machine.
-            gradients = sum(parameter.nbytes for parameter in engine.parameters.values())
-            sent += f", where DDP would have sent {as_bytes(steps * all_reduce_bytes(gradients, engine.world.size))}"
-        share = (ledger.stall_s - self._waited) / (time.perf_counter() - self._began)
+            by_ddp = steps * _bytes_of_ddp(engine, module, engine.world.size // per_machine)
+            text += f", where DDP would have sent {as_bytes(by_ddp)}"
+            has_saved = sent < (1 - _LITTLE) * by_ddp
+
+        # The link holds up every rank. A slow loader or device holds up all but its own.
+        shares = {rank: share for rank, (_, share) in reports.items()}
+        slowest = min(shares, key=shares.__getitem__)
+        share = shares[slowest]
         unit = "step" if steps == 1 else "steps"
-        return f"In {steps:,} {unit} {sent}, and waited for messages {share:.0%} of the time."
+        line = f"In {steps:,} {unit} {text}, and waited for messages {share:.0%} of the time."
+        if not has_saved and share < _LITTLE:
+            line += " DDP would have done as well."
+        if max(shares.values()) - share >= _MUCH:
+            line += f" Rank {slowest} was slow, and held others up for {max(shares.values()) - share:.0%} of the time."
+        return line
+
+
+def _bytes_of_ddp(engine: Engine, module: nn.Module | None, machines: int) -> int:
+    """Return the bytes that leave the first machine in a step of DDP."""
+    gradients = sum(parameter.nbytes for parameter in engine.parameters.values())
+    # Rank 0 broadcasts all buffers before each forward pass.
+    buffers = 0 if module is None else sum(buffer.nbytes for buffer in module.buffers())
+    if machines == 2:
+        # NCCL takes its tree there, which sends one model each way.
+        return gradients + buffers
+    # A ring leaves a machine once, so this is the figure of a rank and of a machine.
+    return all_reduce_bytes(gradients, engine.world.size) + buffers

@@ -1,21 +1,55 @@
-"""Several machines: how many ranks each has, and which backend crosses the link."""
+"""Several machines: where the ranks are, and which backend crosses the link."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
+from dataclasses import dataclass
 
 from lightning_dopt.comm import hosting, plain
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 
+SCATTERED = "the ranks of a machine are not consecutive; start them in blocks, as with `srun --distribution=block`"
 
-def ranks_per_machine() -> int:
-    """Return the ranks of each machine, as the launcher has numbered them; 1 if machines differ in that. Collective."""
+
+@dataclass(frozen=True)
+class Machines:
+    """Equal machines with consecutive ranks. Where the ranks lie otherwise, each counts as a machine."""
+
+    count: int = 1
+    size: int = 1
+    """The ranks of each."""
+    is_scattered: bool = False
+    """Whether the launcher has dealt the ranks out among the machines, as SLURM's cyclic order does."""
+
+    @classmethod
+    def of_local_ranks(cls, local_ranks: Sequence[int]) -> Machines:
+        """Read the number that each rank has on its machine."""
+        size = max(*local_ranks, 0) + 1
+        count = len(local_ranks) // size
+        if list(local_ranks) == list(range(size)) * count:
+            return cls(count, size)
+        are_in_blocks = all(
+            own in (0, before + 1) for before, own in zip([-1, *local_ranks], local_ranks, strict=False)
+        )
+        return cls(len(local_ranks), 1, is_scattered=not are_in_blocks)
+
+    @property
+    def sharing_a_link(self) -> int:
+        """The number of consecutive ranks behind one link; 1 on a single machine, where each rank counts its own bytes."""
+        return self.size if self.count > 1 else 1
+
+    def refuse_scattered(self, option: str, alternative: str = "") -> None:
+        """Refuse an option that takes consecutive ranks for one machine, if they are not."""
+        if self.is_scattered:
+            raise RefusalError(f"{option}: {SCATTERED}{alternative}")
+
+
+def of_launcher() -> Machines:
+    """Return the machines as the launcher has numbered their ranks. Collective."""
     own = os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0"))
-    local_ranks = plain.all_gather(int(own))
-    count = max(*local_ranks, 0) + 1
-    if local_ranks != list(range(count)) * (len(local_ranks) // count):
-        return 1
-    return count
+    return Machines.of_local_ranks(plain.all_gather(int(own)))
 
 
 def are_numbered() -> bool:
@@ -31,4 +65,4 @@ def crosses_by_gloo(plan: Plan, world_size: int) -> bool:
     wait for it. NCCL also refuses ranks with different versions.
     """
     sends_gradients = any(sync.what.slot == "gradients" and sync.topology.is_mean(world_size) for sync in plan)
-    return any(sync.isotropic for sync in plan) and not sends_gradients
+    return plan.is_for_slow_links and not sends_gradients

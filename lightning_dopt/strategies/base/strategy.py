@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from functools import partial, update_wrapper
@@ -31,6 +31,7 @@ from lightning_dopt.strategies.base.checks import refuse_unequal_loaders
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.flags import FlagExchange, PendingStop
 from lightning_dopt.strategies.base.gain import Gain
+from lightning_dopt.strategies.base.machines import Machines
 from lightning_dopt.strategies.base.meter import log_total
 from lightning_dopt.strategies.base.options import (
     accept_options_of_ddp,
@@ -75,6 +76,8 @@ class BaseStrategy(RankFiles):
     """Whether one rank takes the group of :mod:`lightning_dopt.comm.single`."""
     driver: PlanDriver | None = None
     """Runs the plan between replicas during a fit; ``None`` without a plan."""
+    machines = Machines()
+    """Where the ranks of the present fit are."""
     __signature__: inspect.Signature | None
     _watch: Watch | None = None
     _signal: StopSignal | None = None
@@ -211,6 +214,9 @@ class BaseStrategy(RankFiles):
         self._own_states = {}
         outside.begin()
         self._start_watch()
+        if self.world_size > 1:
+            with self._name_failed_rank("comparison of options"):
+                self.machines = Machines.of_local_ranks(plain.all_gather(self.local_rank))
 
     def _start_watch(self) -> None:
         self._watch = Watch(
@@ -404,7 +410,14 @@ class BaseStrategy(RankFiles):
         return int(self._trainer.global_step if self.driver is None else self.driver.engine.step)
 
     def _last_line(self, gain: Gain) -> str:
-        return gain.line(self._complete_steps)
+        return gain.line(self._complete_steps, self._gather_at_end)
+
+    @property
+    def _gather_at_end(self) -> Callable[[Any], dict[int, Any]] | None:
+        """:meth:`gather`, if all ranks reach the end of training with the same number of steps."""
+        if self.interrupted or self.tolerant or self.steps_alone:
+            return None
+        return self.gather
 
     def _end_watch(self) -> None:
         """Stop watching for failed ranks, and restore the signal handlers."""

@@ -22,8 +22,7 @@ def attach_traits(layout: Layout, loop: Loop, parameters: Mapping[str, Tensor], 
     inner = InnerOptimizers(loop.optimizers, parameters)
     roles = TensorNames(rules.has_plain_names).of(roles_of(loop.module).items())
     traits = ReplicaTraits(layout.plan, inner, roles, first_edition=rules.first_edition)
-    orthogonalizes = layout.plan.pools or any(sync.isotropic for sync in layout.plan)
-    if orthogonalizes and not any(map(is_sharded, parameters.values())):
+    if layout.plan.is_for_slow_links and not any(map(is_sharded, parameters.values())):
         masks = traits.watch_masks(parameters, 1)
         if isinstance(loop, TrainerLoop) and not may_mask_gradients(loop.trainer):
             masks.after_backward_every = None

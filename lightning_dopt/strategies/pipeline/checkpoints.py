@@ -160,7 +160,7 @@ class PipelineCheckpoints:
         if not fitting or pointer is None:
             return main
         if not self._has_layout(pointer["layout"]):
-            self._warn(path, f"was written by {pointer['layout']}, this run has {s.layout}")
+            self._warn(path, _other_layout(pointer["layout"], s.layout))
             return main
         mine, absent = s.store.read_own(found, str(pointer["ranks"]))
         if mine is None:
@@ -226,6 +226,15 @@ class PipelineCheckpoints:
             f"{path} {why}: weights and optimizer states are restored; the memories of links, random numbers and the position "
             "within the epoch start again"
         )
+
+
+def _other_layout(stored: str, own: str) -> str:
+    """Say how two layouts differ, without their plans."""
+    stored_ranks = stored.partition(", ")[0]
+    own_ranks = own.partition(", ")[0]
+    if stored_ranks == own_ranks:
+        return "was written with another plan between the pipelines"
+    return f"was written by {stored_ranks}, this run has {own_ranks}"
 
 
 def _is_here(tensor: torch.Tensor) -> bool:

@@ -21,6 +21,7 @@ from lightning_dopt.strategies.base.checks import warn_of_averages
 from lightning_dopt.strategies.base.keywords import (
     PlannedOptions,
 )
+from lightning_dopt.strategies.base.settle import Given
 from lightning_dopt.strategies.planned import facts
 from lightning_dopt.strategies.planned.planner import Candidate, Choice, Workload, evidence, report
 from lightning_dopt.strategies.planned.planner.choice import WORTH, Prefer, check_preferences, choose_for
@@ -245,7 +246,6 @@ class PlannedStrategy(ReplicaStrategy):
             "memory": facts.memory(self.root_device, self.num_processes),
             "pretrained": facts.is_pretrained(module) if self.pretrained is None else self.pretrained,
             "other_memory": facts.other_memory(module, self.root_device),
-            "within": self.num_processes,
         }
         with self._name_failed_rank("comparison of step times"):
             ranks = plain.all_gather(own)
@@ -257,7 +257,6 @@ class PlannedStrategy(ReplicaStrategy):
             [facts.validate_every(trainer, step) if averages else 0, facts.save_every(trainer, step)]
         )
         backward = min(step, rounded(max(rank["backward"] for rank in ranks)))
-        equal_nodes = all(rank["within"] == self.num_processes for rank in ranks)
         run = Workload(
             self.world_size,
             facts.shapes(module),
@@ -265,7 +264,7 @@ class PlannedStrategy(ReplicaStrategy):
             self._link,
             step,
             rounded(jitter([rank["times"] for rank in ranks])),
-            within=self.num_processes if equal_nodes and self.world_size % self.num_processes == 0 else 1,
+            within=self.machines.size,
             pretrained=ranks[0]["pretrained"],
             validate_every=validate_every,
             save_every=save_every,
@@ -351,9 +350,8 @@ class PlannedStrategy(ReplicaStrategy):
         self._connect()
         engine = self.engine
         assert engine is not None
-        engine.load_schedules(
-            {"step": old.step, "ends": {}, "rounds": {}, "began": old.began, "first_edition": old.first_edition}
-        )
+        beginning = {"began": old.began, "first_edition": old.first_edition, "first_pooled": False}
+        engine.load_schedules({"step": old.step, "ends": {}, "rounds": {}, **beginning})
         self._fit_signals_to_plan()
         if self.evaluate != "local":
             warn_of_averages(self.plan, self.world_size, self._trainer.callbacks)
@@ -423,6 +421,11 @@ class PlannedStrategy(ReplicaStrategy):
         else:
             self._saved.pop(str(filepath), None)
         super().save_checkpoint({**checkpoint, _KEY: self._chosen}, filepath, storage_options)
+
+    @override
+    def _given_for(self, checkpoint: dict[str, Any]) -> Given:
+        chosen = checkpoint.get(_KEY)
+        return self._given if chosen is None else Given(plan_of(chosen["method"], chosen["options"]))
 
     @override
     def load_checkpoint(self, checkpoint_path: Any, **kwargs: Any) -> dict[str, Any]:  # type: ignore[override]

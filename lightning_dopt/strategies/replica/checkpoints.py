@@ -8,7 +8,6 @@ from contextlib import ExitStack
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
-from lightning_dopt._earlier.defaults import is_text_of
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.checkpoints import replica_files, tensors, whole_files
 from lightning_dopt.checkpoints.copies import copied
@@ -19,6 +18,8 @@ from lightning_dopt.comm.reminder import say
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import TrainerFn, _private, rank_zero_warn
 from lightning_dopt.processes.failure import may_spoil_weights
+from lightning_dopt.strategies.base.replicas import warn_of_other_plan
+from lightning_dopt.strategies.base.settle import Stored, has_method, obstacle
 from lightning_dopt.strategies.replica.own_weights import find_origins, with_own_weights
 
 if TYPE_CHECKING:
@@ -83,11 +84,12 @@ class ReplicaCheckpoints:
         return self._restored is not None
 
     @property
-    def restored_plan(self) -> str | None:
-        """The text of the plan in the replica's state that has been read."""
+    def restored_plan(self) -> Stored | None:
+        """The plan in the replica's state that has been read."""
         if self._restored is None:
             return None
-        return self._restored.get("engine", {}).get("plan")
+        with replica_files.same_format(self._restored_from, {}):
+            return Stored.of_engine(self._restored["engine"])
 
     # ------------------------------------------------------------------ while training
 
@@ -327,11 +329,12 @@ class ReplicaCheckpoints:
         if size != strategy.world_size:
             rank_zero_warn(
                 f"{path} was written by {size} ranks, this run has {strategy.world_size}: all start from the consensus "
-                "model with rank 0's optimizer state; schedules continue; anchors, memories, corrections, random states and "
-                "data position are reset"
+                "model with rank 0's optimizer state; the schedules of an unchanged plan continue; anchors, memories, "
+                "corrections, random states and data position are reset"
             )
-            self._schedules = pointer.get("schedules")
-            return self._load_consensus(main)
+            mean = self._load_consensus(main)
+            self._schedules = self._suitable_schedules(pointer, mean)
+            return mean
         own_checkpoint, absent = strategy.store.read_own(main, tag, pointer.get("complete", True))
         if own_checkpoint is None:
             mean = self._load_consensus(main)
@@ -342,13 +345,55 @@ class ReplicaCheckpoints:
             return mean
         self._restored_from = replica_files.file(path, tag, strategy.global_rank, size)
         with replica_files.same_format(self._restored_from, pointer):
-            self._restored = own = own_checkpoint.pop(replica_files.KEY)
+            own = own_checkpoint.pop(replica_files.KEY)
+            reason = ""
+            if not self._running:
+                reason = obstacle(
+                    strategy._given_for(own_checkpoint), strategy._facts_of_fit, Stored.of_engine(own["engine"])
+                )
+            # Ranks with different options are refused later, and must get there together.
+            reports = strategy.gather((reason, own_checkpoint["global_step"])).values()
+            if reason := max(reason for reason, _ in reports):
+                has_common_step = len({step for _, step in reports}) == 1
+                place = {"loops": own_checkpoint["loops"], "resume": own["resume"]} if has_common_step else None
+                # The mean model takes their memory.
+                del own, own_checkpoint
+                return self._load_without_plan(main, reason, place)
+            self._restored = own
             self.resume.load_state(own["resume"], own_checkpoint)
         if self._running:  # tuners save and restore in the middle of a fit
             self.restore_engine()
             if strategy.driver is not None:
                 strategy.driver.writes.begin_again()
         return own_checkpoint
+
+    def _suitable_schedules(self, pointer: State, checkpoint: State) -> State | None:
+        """Return the steps and rounds in a main file, unless they are those of another method."""
+        strategy = self.strategy
+        stored = Stored.of_pointer(pointer)
+        # The plan within a site depends on its number of devices.
+        if strategy._joins_hosted_runs or has_method(strategy._given_for(checkpoint), strategy._facts_of_fit, stored):
+            return pointer.get("schedules")
+        return None
+
+    def _load_without_plan(self, main: Main, reason: str, place: State | None) -> State:
+        """Read the consensus model for a run that cannot continue the stored plan. Collective.
+
+        Args:
+            main: The main file.
+            reason: For the user.
+            place: This rank's counters, place in the data and random state, if they suit any plan.
+        """
+        self.strategy.store.read_again(main)
+        mean = self._load_consensus(main)
+        # The place of a site belongs to the calendar of its run.
+        if place is None or "site" in place["resume"] or type(self.resume) is not ExactResume:
+            warn_of_other_plan(main.path, reason, ", random states and the data position")
+            return mean
+        warn_of_other_plan(main.path, reason)
+        mean["loops"] = place["loops"]
+        self.resume.load_state(place["resume"], mean)
+        return mean
 
     def _load_consensus(self, main: Main) -> State:
         """The checkpoint of the consensus model: the main file or, if this holds no model, the mean of the replicas' files."""
@@ -369,7 +414,7 @@ class ReplicaCheckpoints:
         """Restore the engine's state that :meth:`load` has read, if any.
 
         Raises:
-            ValueError: it was saved with another plan, or another value of ``buffers``.
+            ValueError: it was saved with another transport, or another value of ``buffers``.
         """
         state, self._restored = self._restored, None
         schedules, self._schedules = self._schedules, None
@@ -383,9 +428,7 @@ class ReplicaCheckpoints:
         engine = self.strategy.engine
         assert engine is not None
         with replica_files.same_format(self._restored_from, {}):
-            # For another plan, the engine raises the better error.
-            if is_text_of(state["engine"]["plan"], self.strategy.plan):
-                self._check_buffers(state["averages_buffers"], engine.buffer_runner is not None)
+            self._check_buffers(state["averages_buffers"], engine.buffer_runner is not None)
             engine.load_state_dict(state["engine"])
             if self.strategy.pacer is not None and state.get("pace") is not None:
                 self.strategy.pacer.load_state_dict(state["pace"])

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ast
-import re
 from typing import Any
 
 from torch.utils.data import DistributedSampler
@@ -15,39 +13,35 @@ from lightning_dopt.lightning import Trainer, rank_zero_info
 from lightning_dopt.plan import Plan
 from lightning_dopt.topology import UndirectedGraph, data_weights
 
-_STORED = re.compile(r"\b(shares|counts)=(\[[^\]]*\])")
 
-
-def with_data_sizes(plan: Plan, trainer: Trainer, begun: str | None) -> Plan:
-    """Return the plan with the number of each rank's examples in place of ``counts="data"``. Collective.
-
-    Args:
-        plan: A plan with such a component.
-        trainer: Has the training data.
-        begun: The text of the plan in the checkpoint of a resumed run, which keeps its weights.
+def examples_of_ranks(trainer: Trainer) -> list[int] | None:
+    """Return the number of each rank's examples; ``None`` if a rank has a stream. Collective.
 
     Raises:
         ValueError: a rank has no examples.
     """
-    if stored := _STORED.search(begun or ""):
-        weights = ast.literal_eval(stored[2])
-        rank_zero_info(f"The resumed run keeps its weights {_as_shares(weights)}.")
-        return data_weights.with_weights(plan, **{stored[1]: weights})
-
     counts: list[Any] = plain.all_gather(_examples(trainer))
     if None in counts:
-        return data_weights.with_equal_weights(plan, len(counts) // plan.within)
+        return None
     if 0 in counts:
         raise RefusalError(f"counts='data': rank {counts.index(0)} has no training examples; give each rank some")
-    counts = [sum(counts[first : first + plan.within]) for first in range(0, len(counts), plan.within)]
+    return counts
+
+
+def tell_weights(given: Plan, plan: Plan, is_resumed: bool, is_rank_0: bool) -> None:
+    """Print the weights that have taken the place of ``counts="data"``, and advise a graph for them."""
+    waiting = data_weights.uncounted(given)[0]
+    weighted = next(part for part in data_weights.components(plan) if type(part) is type(waiting))
+    counts: Any = weighted.counts or getattr(weighted, "shares", None)
+    if is_resumed:
+        rank_zero_info(f"The resumed run keeps its weights {_as_shares(counts) if counts else 'equal'}.")
+        return
     owners = "ranks" if plan.within == 1 else "machines"
     sizes = ", ".join(map(str, counts))
     rank_zero_info(f"The {owners} have {sizes} examples, so their weights are {_as_shares(counts)}.")
     graphs = [part for part in data_weights.components(plan) if isinstance(part, UndirectedGraph)]
-    if graphs and trainer.is_global_zero:
-        rule: Any = getattr(data_weights.uncounted(plan)[0], "rule", "metropolis")
-        rank_zero_info(data_weights.advice(graphs[0], counts, rule))
-    return data_weights.with_weights(plan, counts=counts)
+    if graphs and is_rank_0:
+        rank_zero_info(data_weights.advice(graphs[0], counts, getattr(waiting, "rule", "metropolis")))
 
 
 def _as_shares(weights: list[float]) -> str:

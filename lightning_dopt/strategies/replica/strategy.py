@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property
 from typing import Any, Literal
@@ -31,7 +32,6 @@ from lightning_dopt.lightning import (
     TrainerFn,
     TrainerStatus,
     _private,
-    rank_zero_info,
 )
 from lightning_dopt.plan import Plan, StateDtype, Sync
 from lightning_dopt.processes.stop_signal import StopSignal
@@ -42,16 +42,17 @@ from lightning_dopt.strategies.base.checks import (
     refuse_unequal_ranks,
     warn_of_averages,
 )
-from lightning_dopt.strategies.base.clipping import with_clipping_of
+from lightning_dopt.strategies.base.clipping import largest_norm
 from lightning_dopt.strategies.base.collectives import Collectives, StartMethod
 from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.driver import make_engine
-from lightning_dopt.strategies.base.embeddings import with_dense_tables
 from lightning_dopt.strategies.base.gain import Gain
 from lightning_dopt.strategies.base.loop import TrainerLoop
+from lightning_dopt.strategies.base.machines import Machines
 from lightning_dopt.strategies.base.meter import check_step_seconds
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
-from lightning_dopt.strategies.base.replicas import Replicas
+from lightning_dopt.strategies.base.replicas import Replicas, tell
+from lightning_dopt.strategies.base.settle import Facts, Given
 from lightning_dopt.strategies.base.start import share_start
 from lightning_dopt.strategies.base.user_collectives import UserCollectives
 from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
@@ -59,7 +60,7 @@ from lightning_dopt.strategies.replica.agreement import Agreement
 from lightning_dopt.strategies.replica.around_callbacks import AfterCallbacks, BeforeCallbacks, remove_callbacks
 from lightning_dopt.strategies.replica.changes import Changes
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
-from lightning_dopt.strategies.replica.data_sizes import with_data_sizes
+from lightning_dopt.strategies.replica.data_sizes import examples_of_ranks, tell_weights
 from lightning_dopt.strategies.replica.evaluation import Evaluation
 from lightning_dopt.strategies.replica.options import check_ranks, check_tolerance, given_plan
 from lightning_dopt.strategies.replica.pacer import Pacer, check_module, check_pace, skipped_loss
@@ -121,8 +122,9 @@ class ReplicaStrategy(Collectives):
         last_round: End with a compressed round instead of a mean in float32; see there. ``None``: as the plan.
         within: Consecutive ranks with fast links between them, such as the devices of one machine. They average their gradients in
             every step and form one replica, and the plan runs between these replicas. ``"auto"`` means the devices of a node if
-            there are several nodes, and 1 otherwise. ``None`` means ``"auto"`` if the plan keeps all replicas equal, as with
-            compressed gradients, and 1 otherwise. A resumed run keeps the replicas that it began with.
+            there are several nodes, and 1 otherwise. ``None`` means ``"auto"`` for the methods ``"gossip"``, ``"slow_link"`` and
+            ``"pooled"``, and for plans that keep all replicas equal, such as compressed gradients; otherwise it means 1.
+            A resumed run keeps the replicas that it began with, if they still fit the nodes.
 
     Raises:
         ValueError: an argument or a plan that cannot work, when the strategy or the Trainer is made.
@@ -151,8 +153,6 @@ class ReplicaStrategy(Collectives):
     _evaluation: Evaluation | None = None
     _device: torch.device | None = None
 
-    _uncounted_plan: Plan | None = None
-    """The given plan, if it takes the weights of the ranks from the data of each fit."""
     _begun = False
     """Whether the first step of this fit has started."""
     _resumed = False
@@ -193,7 +193,10 @@ class ReplicaStrategy(Collectives):
         name = type(self).__name__
         if not self._takes_within and within is not None:
             raise RefusalError(f"{name}(within={within!r}): arranges its ranks by itself; remove within")
-        self._replicas = Replicas(name, within)
+        named = syncs[0] if len(syncs) == 1 and plan is None else plan
+        self._replicas = Replicas.of_name(name, named, within)
+        if within == 1:
+            self._replicas.overlaps = False
         self.plan: Plan = self._replicas.fixed(given_plan(name, syncs, plan))
         self.plan = self.plan.with_options(state_dtype=state_dtype, shard_outer=shard_outer, last_round=last_round)
         if pace is not None:  # slow ranks skip the steps between rounds, so these must be known
@@ -257,7 +260,8 @@ class ReplicaStrategy(Collectives):
         super().set_world_ranks()
         # After a fit the plan must stay, because checkpoints that are saved later still name it.
         if self.engine is None:
-            self._arrange()
+            announced = Machines(self.num_nodes, self.num_processes)
+            self.plan = self._replicas.settle(self._given, Facts(announced))
         check_ranks(self)
 
     @cached_property
@@ -270,30 +274,42 @@ class ReplicaStrategy(Collectives):
         """Whether a step or a round may take place without some ranks."""
         return self.tolerant or self.patience is not None or self.leave_out > 0 or self.pace is not None
 
-    def _arrange(self, module: LightningModule | None = None) -> None:
-        """Fit the plan to the nodes, or with a module to the checkpoint of a resumed run."""
+    @property
+    def _given(self) -> Given:
+        """The user's plan, and what this run may fill in."""
+        given = self._replicas.given(self.plan)
         if not self._takes_within or self.may_miss_ranks:
-            return
-        begun = None
-        per_machine = self.num_processes
-        if module is not None:
-            begun = self._checkpoints.restored_plan
-            if any(getattr(callback, "needs_single_ranks", False) for callback in self._trainer.callbacks):
-                per_machine = 1
-        self.plan = self._replicas.arrange(self.plan, self.num_nodes, per_machine, module, begun)
+            return Given(given.plan)
+        callbacks = () if self.lightning_module is None else self._trainer.callbacks
+        if any(getattr(callback, "needs_single_ranks", False) for callback in callbacks):
+            return replace(given, within=1)
+        return given
 
-    def _settle_plan(self, module: LightningModule) -> None:
+    @property
+    def _facts_of_fit(self) -> Facts:
+        return Facts(self.machines, self.lightning_module, largest_norm(self._trainer))
+
+    def _given_for(self, checkpoint: dict[str, Any]) -> Given:
+        """Return the plan with which this strategy would continue a checkpoint."""
+        self._refuse_scattered_replicas(self._given)
+        return self._given
+
+    def _refuse_scattered_replicas(self, given: Given) -> None:
+        if given.follows_machines or 1 < given.plan.within < self.world_size:
+            self.machines.refuse_scattered(self._name_in_notices, ", or pass within=1 for a replica on each rank")
+
+    def _settle_plan(self) -> None:
         """Fill in what the plan leaves to the Trainer, the machines, the data and the model. Collective."""
-        self.plan = with_clipping_of(self._trainer, self.plan)
-        self._arrange(module)
-        if self._replicas.notice:
-            rank_zero_info(f"{self._name_in_notices}: {self._replicas.notice}")
-        begun = self._checkpoints.restored_plan
-        if uncounted(self.plan):
-            self._uncounted_plan = self.plan
-        if self._uncounted_plan is not None:
-            self.plan = with_data_sizes(self._uncounted_plan, self._trainer, begun)
-        self.plan = with_dense_tables(self.plan, module, begun)
+        given = self._given
+        facts = self._facts_of_fit
+        stored = self._checkpoints.restored_plan
+        self._refuse_scattered_replicas(given)
+        if uncounted(given.plan) and stored is None:
+            facts = replace(facts, examples=examples_of_ranks(self._trainer))
+        self.plan = self._replicas.settle(given, facts, stored)
+        tell(self._name_in_notices, given, facts, self.plan)
+        if uncounted(given.plan) and not uncounted(self.plan):
+            tell_weights(given.plan, self.plan, is_resumed=stored is not None, is_rank_0=self.is_global_zero)
 
     @property
     def _name_in_notices(self) -> str:
@@ -331,7 +347,7 @@ class ReplicaStrategy(Collectives):
         assert self.world is not None
         self._device = super().root_device
         self.world.ledger = self._new_ledger()
-        self.world.per_machine = self.num_processes if self.num_nodes > 1 else 1
+        self.world.per_machine = self.machines.sharing_a_link
         self.world.clock = LinkClock(self.link) if self.link is not None else None
         with self._name_failed_rank("comparison of options"):
             refuse_unequal_ranks(self._options(), module)
@@ -340,7 +356,7 @@ class ReplicaStrategy(Collectives):
         if not self.restore_checkpoint_after_setup:
             # The loaded weights are freed before the engine allocates anchors and memories.
             _private.release_loaded_weights(trainer)
-        self._settle_plan(module)
+        self._settle_plan()
         if self._resumed:
             release_freed_memory()
         else:
@@ -404,7 +420,7 @@ class ReplicaStrategy(Collectives):
         self.consensus.evaluate = self.evaluate
         self.consensus.is_last_step = self._is_last_step
         self.consensus.is_stopping = self._is_stopping
-        self._user_collectives = UserCollectives(self.plan, self.world_size, self.num_processes)
+        self._user_collectives = UserCollectives(self.plan, self.world_size, self.machines.size)
         measures_steps = self.pace is not None or self.measure_every > 0
         self._has_local_steps = self.driver.idle and not measures_steps and not self.driver.index.several
         if self.pacer is not None:
@@ -716,8 +732,7 @@ class ReplicaStrategy(Collectives):
 
     @override
     def _last_line(self, gain: Gain) -> str:
-        can_gather = self.in_step and not self.interrupted
-        return gain.line(self._complete_steps, self.engine, self.gather if can_gather else None)
+        return gain.line(self._complete_steps, self._gather_at_end, self.engine, self.lightning_module)
 
     @override
     def on_exception(self, exception: BaseException) -> None:

@@ -16,6 +16,7 @@ from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.checkpoints.rank_store import Main
 from lightning_dopt.checkpoints.resume import ExactResume, ordinary
 from lightning_dopt.lightning import TrainerFn, _private, rank_zero_warn
+from lightning_dopt.strategies.base.replicas import warn_of_other_plan
 from lightning_dopt.strategies.sharded import _lightning, folders
 from lightning_dopt.strategies.sharded.steps import ShardedSteps
 
@@ -176,6 +177,9 @@ class ShardedCheckpoints:
             )
         if mine is None:
             return
+        if s._nodes is not None and same_nodes and (reason := s._nodes.obstacle_to_resume(mine)):
+            warn_of_other_plan(main.path, reason)
+            same_nodes = False
         self._own = mine, same_nodes
         if "resume" in mine:
             checkpoint["loops"] = mine["loops"]

@@ -21,9 +21,10 @@ from lightning_dopt.engine import equal
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, _private
 from lightning_dopt.plan import Plan
-from lightning_dopt.strategies.base.clipping import with_clipping_of
+from lightning_dopt.strategies.base.clipping import largest_norm
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
+from lightning_dopt.strategies.base.settle import Facts, Given, Stored, obstacle, settle
 from lightning_dopt.strategies.sharded.runtime._private import reshard
 from lightning_dopt.strategies.sharded.runtime.engine import ShardEngine, check_shards
 
@@ -89,7 +90,7 @@ class NodeReplicas:
         with torch.no_grad():
             shards = [local(p) for p in module.parameters()]
         equal.share(shards, dist.get_global_rank(group, 0), group)
-        self.plan = with_clipping_of(trainer, self.plan)
+        self.plan = settle(Given(self.plan), Facts(clip=largest_norm(trainer)))
         driver = PlanDriver(trainer, partial(self._make_engine, module, world), watches=False)
         driver.check()
         return driver
@@ -166,6 +167,10 @@ class NodeReplicas:
         if self.engine is None and self._final is None:
             return None
         return self._final if self._final is not None else self._own_state()
+
+    def obstacle_to_resume(self, own: State) -> str:
+        """Say why the entries of this rank's file do not suit the plan; nothing if they do."""
+        return obstacle(Given(self.plan), Facts(), Stored.of_engine(own["engine"]))
 
     def restore(self, own: State, optimizers: list[Optimizer], module: LightningModule) -> None:
         """Restore the entries of this rank's file, after the checkpoint itself has been loaded."""

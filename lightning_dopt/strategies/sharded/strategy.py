@@ -226,8 +226,8 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         self._node_size = node_size
         hops = (2 if machines and gradients is not None else 1) if self.hops == "auto" else self.hops
         self._kept = ("node" if machines else "free") if self.after_forward == "auto" else self.after_forward
-        uses = self._nodes is not None or hops == 2 or self._kept == "node"
-        if uses and (node_size < 2 or size % node_size or size == node_size):
+        self._uses_nodes = self._nodes is not None or hops == 2 or self._kept == "node"
+        if self._uses_nodes and (node_size < 2 or size % node_size or size == node_size):
             raise RefusalError(
                 f"{type(self).__name__}(node_size={node_size!r}): must divide the number of ranks, {size}, into several nodes of "
                 "at least 2 ranks"
@@ -262,6 +262,8 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         if fitting:
             guards.refuse_callbacks(trainer.callbacks)
             guards.refuse_sparse_gradients(module)
+            if self._uses_nodes:
+                self.machines.refuse_scattered(type(self).__name__)
         self._hooks.keep(module)
         with self._name_failed_rank("start of the shards"):
             self._shard(module)

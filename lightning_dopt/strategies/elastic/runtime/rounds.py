@@ -160,10 +160,9 @@ class ElasticEngine(Engine):
             ValueError: the state is from a different plan.
         """
         state = migrated("engine", state)
-        if self._follow(state) is not None:
-            raise RefusalError(
-                f"the other workers have a different plan: {state['plan']}, this worker has {self.plan!r}"
-            )
+        other = self._follow(state)
+        if other is not None:
+            raise RefusalError(f"the other workers have a different plan ({other} here); start all with the same")
         self.step = self.world.step = int(state["step"])
         for runner, saved in zip(self.all_runners, state["runners"], strict=True):
             runner.rounds = int(saved["rounds"])
