@@ -1,8 +1,7 @@
-"""Stream the rows of a parquet file, an Arrow file or a tar shard through ``datasets``. No image is decoded."""
+"""Stream the rows of a parquet file, an Arrow file or a tar shard, as ``datasets`` understands them. No image is decoded."""
 
 from __future__ import annotations
 
-import glob
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -52,21 +51,22 @@ def _of_tar(file: Path) -> Iterator[dict[str, Any]]:
 
 
 def _of_table(file: Path, kind: str) -> Iterator[dict[str, Any]]:
+    """The stream of ``load_dataset`` would read a whole parquet file ahead, so the batches come from Arrow itself."""
     import datasets
+    from pyarrow import ipc, parquet
 
-    options = {"batch_size": _BATCH} if kind == "parquet" else {}
-    pattern = glob.escape(str(file.absolute()))
-    counts = datasets.config.HF_UPDATE_DOWNLOAD_COUNTS
-    datasets.config.HF_UPDATE_DOWNLOAD_COUNTS = False  # or each local file would be reported to a server
-    try:
-        table = datasets.load_dataset(kind, data_files=pattern, split="train", streaming=True, **options)
-    finally:
-        datasets.config.HF_UPDATE_DOWNLOAD_COUNTS = counts
-    names = {
-        column: dict(enumerate(feature.names))
-        for column, feature in (table.features or {}).items()
-        if isinstance(feature, datasets.ClassLabel)
-    }
-    for batch in table.with_format("arrow").iter(_BATCH):
-        for row in batch.to_pylist():
-            yield row | {column: known.get(row[column]) for column, known in names.items()}  # -1 means no class
+    with file.open("rb") as stream:
+        if kind == "parquet":
+            table = parquet.ParquetFile(stream, buffer_size=1 << 20, pre_buffer=False)
+            schema, batches = table.schema_arrow, table.iter_batches(_BATCH)
+        else:
+            batches = ipc.open_stream(stream)
+            schema = batches.schema
+        names = {
+            column: dict(enumerate(feature.names))
+            for column, feature in datasets.Features.from_arrow_schema(schema).items()
+            if isinstance(feature, datasets.ClassLabel)
+        }
+        for batch in batches:
+            for row in batch.to_pylist():
+                yield row | {column: known.get(row[column]) for column, known in names.items()}  # -1 means no class

@@ -8,6 +8,7 @@ import os
 import re
 import subprocess
 import sys
+import tracemalloc
 from pathlib import Path
 from unittest import mock
 
@@ -242,3 +243,32 @@ def test_a_data_set_of_the_hub(tmp_path: Path) -> None:
         done = subprocess.run([sys.executable, "-c", FROM_HUB], env=os.environ | env, capture_output=True, text=True)
     assert done.stdout.strip() == "37:dog:(12, 12) 2:cat:(12, 12) 1:dog:(12, 12)", done.stderr
     assert not any(file.stat().st_size for file in Path("cache/lightning_dopt/images").glob("*/images"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["tar", "parquet"])
+def test_memory_does_not_hold_the_images(ending: str) -> None:
+    import pyarrow
+
+    peaks = []
+    original = shard_rows.rows
+
+    def rows(file: Path):
+        for row in original(file):
+            peaks[-1] = max(peaks[-1], pyarrow.total_allocated_bytes() + tracemalloc.get_traced_memory()[0])
+            yield row
+
+    for count in (20, 200, 2000):  # the first one imports the readers
+        images = [(label, content + os.urandom(20_000)) for label, content in IMAGES[10:30] * (count // 20)]
+        write_shard(Path(f"{count}.{ending}"), images)
+        peaks.append(0)
+        tracemalloc.start()
+        try:
+            with mock.patch.object(shard_rows, "rows", rows):
+                assert (
+                    sum(image.read().size == (12, 12) for image in read(f"{count}.{ending}").splits["train"]) == count
+                )
+            peaks[-1] = max(peaks[-1], tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
+    assert peaks[2] - peaks[1] < 1800 * 20_000 / 5

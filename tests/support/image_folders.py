@@ -64,4 +64,4 @@ def write_shard(file: Path, images: list[tuple[str, bytes]]) -> None:
         "label": [names.index(label) if label else -1 for label, _ in images],
     }
     file.parent.mkdir(parents=True, exist_ok=True)
-    datasets.Dataset.from_dict(columns, features).to_parquet(file)
+    datasets.Dataset.from_dict(columns, features).to_parquet(file, batch_size=100)
