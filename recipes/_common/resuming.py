@@ -55,10 +55,10 @@ def compare(trainer: Any, before: Mapping[str, Any], now: Mapping[str, Any], may
 
 def another_run(trainer: Any, difference: str, *, can_continue: bool = False) -> InputError:
     """Return the error for a checkpoint of a run with this difference."""
-    anew = "use a different --name"
+    anew = trainer.lightning_module.resume.new_run
     folder = os.environ.get("DOPT_DIR")
     if folder and Path(trainer.ckpt_path).is_relative_to(folder):
-        anew += ", and a new --dir on all machines"
+        anew = "use a different --name, and a new --dir on all machines"
     if not can_continue:
         onward = f"also pass the folder that `dopt export --merge` writes as {trainer.lightning_module.start_options}"
     elif folder:
@@ -92,6 +92,8 @@ class Resume:
         """The old and the new value of each option that this fit changes."""
         self.earlier: dict[str, str] = {}
         """The options that the run has had before, under a title with their last step."""
+        self.new_run = "use a different --name or --trainer.callbacks.dirpath"
+        """How to start a new run. ``dopt fit`` knows that more exactly."""
         self._groups: list[list[dict[str, Any]]] = []
 
     def load(self, module: Any, checkpoint: Mapping[str, Any]) -> None:

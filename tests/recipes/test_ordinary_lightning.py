@@ -107,7 +107,7 @@ def test_a_recipe_trains_resumes_and_exports(recipe, row, capsys):
 def test_a_run_does_not_continue_with_a_different_optimizer(capsys):
     fit = f"fit {job('vision/finetune')} --trainer.max_steps"
     dopt(f"{fit} 1")
-    assert "trained with AdamW and LambdaLR, not SGD;" in refusal(f"{fit} 2 --optimizer SGD", capsys)
+    assert "a run with --optimizer at its default, not SGD:" in refusal(f"{fit} 2 --optimizer SGD", capsys)
 
 
 @pytest.mark.slow

@@ -343,7 +343,7 @@ def test_another_run_is_not_resumed(trained: tuple[Path, Finetune], tmp_path: Pa
     def resume(module: Finetune) -> None:
         trainer("auto", 1, max_epochs=2).fit(module, PictureFolder(str(path)), ckpt_path=root / "a.ckpt")
 
-    with pytest.raises(InputError, match=f"a different run, with the model {name}, not resnet10t"):
+    with pytest.raises(InputError, match=f"a run with the model {name}, not resnet10t"):
         resume(tiny())
     with pytest.raises(InputError, match="the input size"):
         resume(tiny(name, image_size=48))

@@ -13,7 +13,7 @@ from lightning_dopt.cli import main
 from lightning_dopt.export import KEY
 from recipes.last_checkpoint import LastCheckpoint
 from recipes.vision.pictures import PictureFolder
-from tests.support.image_folders import encoded_images, tiny
+from tests.support.image_folders import encoded_images, tiny, write_shard
 from tests.support.tiny_lm import save_model
 from tests.support.trainer_tools import flat, trainer
 
@@ -213,3 +213,16 @@ def test_a_compiled_model_trains_alike_and_hands_over_gradients_block_by_block(m
     assert events == ["graph", "gradient", "graph", "graph", "graph"]
     assert list(modules[0].state_dict()) == list(modules[1].state_dict())
     torch.testing.assert_close(flat(modules[0]), flat(modules[1]))
+
+
+@pytest.mark.parametrize(("first", "second"), [("gossip", "slow_link"), ("slow_link", "auto"), ("auto", "diloco")])
+def test_a_run_on_shards_continues_under_another_strategy(first: str, second: str, capsys) -> None:
+    write_shard(Path("train.tar"), encoded_images(24))
+    line = f"{IMAGES} --data.path train.tar --data.cache cache --trainer.strategy"
+    dopt(f"{line} {first}")
+    assert "--allow_changes" in refusal(f"{line} {second} --trainer.max_steps 4", capsys)
+    dopt(f"{line} {second} --trainer.max_steps 4 --allow_changes")
+    checkpoint = saved()
+    options = checkpoint[KEY]["card"]["options"]
+    assert (options["--trainer.strategy"], options["until step 2"]) == (second, f"--trainer.strategy {first}")
+    assert checkpoint["global_step"] == 4
