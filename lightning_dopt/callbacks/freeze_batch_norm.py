@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import Callback, LightningModule, Trainer
+from lightning_dopt.lightning import Callback, LightningModule, Trainer, _private
 from lightning_dopt.strategies.base import BaseStrategy
 
 _LAYERS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
@@ -50,6 +50,10 @@ class FreezeBatchNorm(Callback):
 
     @override
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:
+        if _private.updates_only_statistics(trainer):
+            # Weight averaging has reset the statistics, and measures them again in this epoch.
+            self._thaw(pl_module)
+            return
         steps_left = 0 if self._frozen else self._first_step(trainer) - trainer.global_step
         if steps_left > _MEASURED:
             return
@@ -100,9 +104,12 @@ class FreezeBatchNorm(Callback):
 
     @override
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        self._thaw(pl_module)
+
+    def _thaw(self, module: LightningModule) -> None:
         self._stop_measuring()
         while self._frozen:
-            self._frozen.pop().train(pl_module.training)
+            self._frozen.pop().train(module.training)
 
 
 def _count_distance(layer: Any, inputs: tuple[Tensor, ...]) -> None:

@@ -203,6 +203,24 @@ class Engine(EngineOutlook):
             FloatingPointError: with ``on_nonfinite="raise"``, if the gradients of a rank are not finite: on all ranks.
         """
         yield from self.half.run(self.step + 1, scale, group)
+        yield from self._check_drift(group)
+
+    @on_lanes
+    def on_early_gradients(self, scale: float | None = None, group: int = 0) -> Comm[bool]:
+        """After a backward pass that no step may follow: average the gradients as far as the plan can repeat that.
+
+        Returns:
+            Whether a step along them needs only :meth:`accept_gradients`, and not :meth:`on_gradients`.
+        """
+        return self.half.run_early(self.step + 1, scale, group)
+
+    @on_lanes
+    def accept_gradients(self, group: int = 0) -> Comm[None]:
+        """Count the last :meth:`on_early_gradients` as the exchange of this step."""
+        self.half.count_early(group)
+        yield from self._check_drift(group)
+
+    def _check_drift(self, group: int) -> Comm[None]:
         if self._rounds.drift.in_parameters:
             names = [field.name for runner in self.gradients[group] for field in runner.fields]
             yield from self._rounds.drift.parameters(names, self.step + 1)

@@ -35,6 +35,7 @@ from torch import Tensor
 from lightning_dopt._utils import later as _later
 from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.world import Comm, Pending, World
+from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.engine import nonfinite
 from lightning_dopt.engine.gradient_runner import GradientRunner
@@ -133,6 +134,9 @@ class GradientHalf:
         self.asked = False
         """Whether a rank has asked for that; the same on all ranks."""
         self._agreed = [_Agreed() for _ in groups]
+        self._early = self if _can_repeat(plan) and any(runners) else self._machine
+        """Exchanges gradients before a step is certain: all of this half, or only its mean within the machine."""
+        self._is_early = False
 
     @property
     def idle(self) -> bool:
@@ -233,6 +237,57 @@ class GradientHalf:
         if scale is not None:
             # The scaler divides by it again.
             self._scale(names, scale)
+
+    @property
+    def can_average_early(self) -> bool:
+        """Whether :meth:`run_early` has anything to do."""
+        return self._early is not None
+
+    def _early_runners(self, group: int) -> list[GradientRunner]:
+        inside = [] if self._machine is None else self._machine.runners[group]
+        return [*inside, *(self.runners[group] if self._early is self else ())]
+
+    def run_early(self, step: int, scale: float | None, group: int) -> Comm[bool]:
+        """Exchange gradients without counting a round; see :meth:`Engine.on_early_gradients`."""
+        assert self._early is not None
+        runners = [gradient.runner for gradient in self._early_runners(group)]
+        rounds = [runner.rounds for runner in runners]
+        self._is_early = True
+        try:
+            yield from self._early.run(step, scale if self._early is self else None, group)
+        finally:
+            self._is_early = False
+        was_applied = all(runner.rounds > before for runner, before in zip(runners, rounds, strict=True))
+        for runner, before in zip(runners, rounds, strict=True):
+            runner.rounds = before
+        return was_applied and self._early is self
+
+    def count_early(self, group: int) -> None:
+        """Count the round of :meth:`run_early`, since a step follows."""
+        for gradient in self._early_runners(group):
+            gradient.runner.rounds += 1
+
+    def keep_for_undo(self, group: int) -> None:
+        """Copy the memories that :meth:`run_early` changes."""
+        for gradient in self._early_runners(group):
+            for lane in gradient.runner.lanes:
+                lane.channel.keep()
+
+    def undo_early(self, group: int) -> None:
+        """Return to the memories of :meth:`keep_for_undo`."""
+        for gradient in self._early_runners(group):
+            for lane in gradient.runner.lanes:
+                lane.channel.undo()
+
+    def on_any_rank(self, flags: Tensor) -> Comm[Tensor]:
+        """Return the maximum of flags over the ranks of :meth:`run_early`."""
+        assert self._early is not None
+        among = self._early.among
+        if among.size == 1:
+            return flags
+        label = next(gradient.runner.label for runners in self._early.runners for gradient in runners)
+        received: Tensor = yield among.all_reduce_max(flags, label)
+        return received
 
     def _exchange(self, group: int, scaled: bool) -> Comm[bool]:
         """Choose the coroutine of this step's :class:`Mode`. Each waits for all buckets, and returns whether to apply them."""
@@ -428,7 +483,7 @@ class GradientHalf:
         """
         label = self.runners[group][0].runner.label if self.runners[group] else "none"
         where = f"step {self.step}, sync '{label}'"
-        if self.on_nonfinite == "raise" and not flags.is_cpu:
+        if self.on_nonfinite == "raise" and not flags.is_cpu and not self._is_early:
             _later.read(flags, partial(nonfinite.refuse, where, "those of a step without them"))
             return False
         received = flags.tolist()
@@ -437,6 +492,10 @@ class GradientHalf:
             return False
         for gradient in self.runners[group]:
             gradient.abandon()
+        if self._is_early:
+            # As under DDP, all ranks see the fault, and the module may leave the step out. Otherwise that step is refused.
+            self._spoil(self.groups[group])
+            return True
         if self.on_nonfinite == "raise":
             nonfinite.refuse(where, "as before the step", received)
         for name in self.groups[group]:
@@ -448,6 +507,12 @@ class GradientHalf:
                 f"{where}: the gradients of rank(s) {ranks} are not finite; the step is skipped", stacklevel=2
             )
         return True
+
+    def _spoil(self, names: list[str]) -> None:
+        for name in names:
+            grad = self.parameters[name].grad
+            if grad is not None:
+                grad.mul_(float("nan"))
 
     def _scale(self, names: list[str], factor: float) -> None:
         if factor != 1.0 and (any(self.runners) or self.corrections):
@@ -471,6 +536,12 @@ class GradientHalf:
         for g in grads:
             g.fill_(float("inf"))
         return False
+
+
+def _can_repeat(plan: Plan) -> bool:
+    """Return whether the mean of some gradients, plus further ones, may be exchanged again within one step."""
+    memories = [as_compressor(sync.codec)[1] for sync in plan if sync.what.slot == "gradients"]
+    return not plan.corrections and all(memory is None or type(memory) is ErrorFeedback for memory in memories)
 
 
 def _among(plan: Plan, world: World) -> World:

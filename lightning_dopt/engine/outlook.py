@@ -43,20 +43,27 @@ class EngineOutlook(EngineAssembly):
         """
         if step is None:
             step = self.step + 1
-        if not self.communicates(step):
-            return False
-        return self.together or step % _AGREE_EVERY == 0
+        if self.together:
+            return self._sends_gradients_to_all or self._has_sync_at(step)
+        return self.communicates(step) and step % _AGREE_EVERY == 0
+
+    @cached_property
+    def _sends_gradients_to_all(self) -> bool:
+        return any(sync.what.slot == "gradients" for sync in self.plan.between_replicas())
 
     @cached_property
     def together(self) -> bool:
-        """Whether every sync of the plan involves all ranks. Between syncs, no rank then waits for this one."""
+        """Whether every sync between replicas involves all ranks."""
         if self.world.leave_out is not None:
             return False
-        syncs = self.plan.syncs
-        # The mean within a machine does not matter if all machines meet in the same steps.
-        if self.plan.has_one_sender and any(sync.when.period == 1 for sync in syncs[1:]):
-            syncs = syncs[1:]
+        syncs = self.plan.syncs[1:] if self.plan.within > 1 else self.plan.syncs
         return all(s.topology.is_mean(self.world.size) or s.when.at_end or s.when.measured for s in syncs)
+
+    @property
+    def may_agree_between_syncs(self) -> bool:
+        """Whether no rank waits for this one before all reach their next common sync, as the devices of a replica would."""
+        meets_in_each_step = any(sync.when.period == 1 for sync in self.plan.between_replicas())
+        return self.together and (self.plan.within == 1 or meets_in_each_step)
 
     @property
     def agreement_requests(self) -> LeaveOut | GradientHalf | None:

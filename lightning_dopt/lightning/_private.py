@@ -176,6 +176,18 @@ def skip_steps(trainer: Any, steps: int) -> None:
     loop._batches_that_stepped += steps
 
 
+def count_manual_step(trainer: Any) -> None:
+    """Move ``global_step`` forward by one under manual optimization, as the step of Lightning's wrapper does."""
+    progress = trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress
+    progress.increment_ready()
+    progress.increment_completed()
+
+
+def updates_only_statistics(trainer: Any) -> bool:
+    """Return whether this is the epoch that ``StochasticWeightAveraging`` adds for batch normalization."""
+    return bool(trainer.fit_loop._skip_backward)
+
+
 def next_save(trainer: Any) -> float:
     """Return the next step at which a ``ModelCheckpoint(every_n_train_steps=...)`` saves; it would miss one that is skipped."""
     periods = [getattr(callback, "_every_n_train_steps", 0) for callback in trainer.checkpoint_callbacks]

@@ -345,16 +345,8 @@ class Run(RunState):
         optimizers = self.loop.optimizers.copy()
         optimizers[position] = optimizer
         self._check_optimizers(self.engine.plan, optimizers)
-        self.engine.run(self.engine.wait_pending())
-        self.driver.writes.compare()
-        # Reconnecting replaces both the engine and the record of writes.
-        state = self.engine.state_dict()
-        written = self.driver.writes.was_written()
         self.loop.optimizers = optimizers
-        self._reconnect()
-        self.engine.load_state_dict(state)
-        if written:
-            self.driver.writes.write()
+        self.driver.follow_optimizers(self._reconnect)
 
     def _begin_training(self) -> None:
         """Follow weights that were loaded since the model was attached."""

@@ -1,33 +1,30 @@
-"""Finds the steps of a loop that knows nothing of plans, by replacing methods of its optimizers and its loss scaler."""
+"""Runs a plan around the steps of a loop that knows nothing of plans."""
 
 from __future__ import annotations
 
 import traceback
 from collections.abc import Callable
-from contextlib import ExitStack
 from functools import partial
-from types import MethodType
 from typing import Any
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from typing_extensions import override
 
 from lightning_dopt._utils.patch import patch
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.base.driver import LoopDriver
 from lightning_dopt.strategies.base.optimizers import parameters_of
+from lightning_dopt.strategies.base.step_hooks import StepHooks, not_compiled
 from lightning_dopt.strategies.base.user_collectives import UserCollectives
 
 UNSEEN_STEPS = 16
 """Steps of other optimizers of the model, without one that the plan counts, after which the loop is refused."""
 
 
-class Steps:
-    """Calls a driver around each ``optimizer.step()``, and around each ``scaler.step()``, which may skip the former.
-
-    A hook on all optimizers of the process finds one that takes the place of an attached one.
+class Steps(StepHooks):
+    """Calls a driver around each step of a loop. An optimizer with the parameters of an attached one takes its place.
 
     Args:
         driver: Runs the plan.
@@ -41,43 +38,31 @@ class Steps:
     """Whether a message that should leave before the forward pass may leave after it: the user has asked for no such order."""
 
     def __init__(self, driver: LoopDriver, model: nn.Module) -> None:
-        self.driver = driver
+        super().__init__(driver)
         self.model = model
         self._begun = False
         """Whether :meth:`before_step` has run for the present step."""
-        self._in_step = False
         self._has_stepped = False
         self._synced: set[int] = set()
         """The positions of the optimizers with gradients that are already synchronized in this step."""
         self._last_gradients: dict[int, tuple[Any, int]] = {}
         """For each position, the gradient that was written last, and its version at that time."""
-        self._open_calls: list[Optimizer] = []
-        """The open calls of ``step`` that only the global hooks see. They nest if a subclass calls ``super().step()``."""
         self._unseen_steps = 0
         self._sync_makes_updates = any(correction.directs for correction in driver.engine.plan.corrections)
         """Whether the sync turns gradients into updates, so that clipping must come before it."""
         self._needs_forward = bool(driver.engine.corrections) or not driver.engine.begun
         """Whether the plan acts before the forward pass."""
-        self._hooks = ExitStack()
         self._install_hooks()
 
     def _install_hooks(self) -> None:
         driver = self.driver
         hooks = self._hooks
-        self._unpatch = [patch(each, step=self._replaced_step(each)) for each in self.optimizers]
-        hooks.callback(self._restore_steps)
         if not (driver.idle or self._sync_makes_updates):
             for position, names in enumerate(driver.index.groups):
                 record = partial(self._record_gradient, position)
                 for name in names:
                     parameter: Any = driver.index.trainable[name]
                     hooks.enter_context(parameter.register_post_accumulate_grad_hook(record))
-        scaler = driver.scaler
-        if scaler is not None:
-            unscale = partial(self._sync_and_unscale, scaler.unscale_)
-            hooks.callback(patch(scaler, step=partial(self._step, scaler.step), unscale_=unscale))
-        hooks.enter_context(register_optimizer_step_pre_hook(_not_compiled(self._before_any_step)))
-        hooks.enter_context(register_optimizer_step_post_hook(_not_compiled(self._after_any_step)))
         # A forward hook splits a compiled graph, so only plans that need one get it.
         if self._needs_forward:
             hooks.enter_context(self._on_forward(lambda *_: self.before_step()))
@@ -94,11 +79,6 @@ class Steps:
         """Continue with another optimizer for the same parameters."""
         raise NotImplementedError
 
-    @property
-    def optimizers(self) -> list[Optimizer]:
-        """The optimizers of the run."""
-        return self.driver.index.optimizers
-
     def _on_forward(self, function: Callable[[Any, Any], None]) -> Any:
         """Call a function with the arguments of each forward pass that trains. Return the handle of the hook."""
 
@@ -107,7 +87,7 @@ class Steps:
             if module is self.model and module.training and torch.is_grad_enabled():
                 function(args, options)
 
-        uncompiled = _not_compiled(hook)
+        uncompiled = not_compiled(hook)
 
         def hook_outside_graphs(*arguments: Any) -> None:
             # A model that is compiled with fullgraph=True must not be split for an overlap.
@@ -117,23 +97,7 @@ class Steps:
         chosen = hook_outside_graphs if self._may_begin_late else uncompiled
         return self.model.register_forward_pre_hook(chosen, with_kwargs=True)
 
-    def _restore_steps(self) -> None:
-        for unpatch in self._unpatch:
-            unpatch()
-
-    def _replaced_step(self, optimizer: Optimizer) -> MethodType:
-        original: Any = optimizer.step
-
-        def step(_: Optimizer, closure: Any = None, **options: Any) -> Any:
-            if closure is not None:
-                options["closure"] = self._with_sync(closure, optimizer)
-            return self._step(lambda _: original(**options), optimizer)
-
-        # A scheduler marks the method that it has wrapped, and warns if its mark is gone.
-        vars(step).update(getattr(original, "__dict__", {}), attached=True)
-        # A scheduler that is created later needs a bound method.
-        return MethodType(step, optimizer)
-
+    @override
     def _with_sync(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
         self.before_step()
         self._synced.add(self.driver.position(optimizer))
@@ -148,6 +112,7 @@ class Steps:
             self._begun = True
             self._before_step()
 
+    @override
     def sync_gradients(self, optimizer: Optimizer | None = None, backward: Callable[[], Any] | None = None) -> Any:
         """Synchronize gradients before clipping, instead of in ``optimizer.step()``. Call it after the last backward pass.
 
@@ -177,29 +142,12 @@ class Steps:
                     self._record_gradient(position, parameter)
         return result
 
-    def _sync_and_unscale(self, unscale: Callable[[Optimizer], None], optimizer: Optimizer) -> None:
-        # The scaler looks for overflows while it unscales, and must see the gradients that the optimizer will use.
-        self.sync_gradients(optimizer)
-        unscale(optimizer)
-
-    def _step(self, step: Callable[..., Any], optimizer: Optimizer, *args: Any, **options: Any) -> Any:
-        """Call the ``step`` of an optimizer or a scaler. A scaler calls the optimizer's itself, which is no second step."""
-        if self._in_step or not self.follows(optimizer):
-            return step(optimizer, *args, **options)
-        self._before_update(optimizer)
-        try:
-            result = step(optimizer, *args, **options)
-        finally:
-            self._end_update(optimizer)
-        self._after_update(optimizer)
-        return result
-
+    @override
     def _before_update(self, optimizer: Optimizer) -> None:
         if self.driver.scaler is None and not self._has_stepped and _is_called_by_scaler():
             raise RefusalError("attach(scaler=None): a GradScaler skips steps on some ranks only; pass it as scaler")
         self._check_order_of_clipping(self.driver.position(optimizer))
         self.sync_gradients(optimizer)
-        self._in_step = True
         self._has_stepped = True
         if self._collectives is not None:
             self._collectives.before_optimizer()
@@ -216,12 +164,13 @@ class Steps:
         if not self._sync_makes_updates and not is_synced:
             raise RefusalError("attach: this plan needs gradients to be clipped or scaled after run.sync_gradients()")
 
+    @override
     def _end_update(self, optimizer: Optimizer) -> None:
         position = self.driver.position(optimizer)
-        self._in_step = False
         self._last_gradients.pop(position, None)
         self._synced.discard(position)
 
+    @override
     def _after_update(self, optimizer: Optimizer) -> None:
         if self._collectives is not None:
             self._collectives.after_optimizer()
@@ -236,6 +185,7 @@ class Steps:
 
     # ------------------------------------------------------------------ other optimizers
 
+    @override
     def follows(self, optimizer: Optimizer) -> bool:
         """Return whether an optimizer belongs to the run. A new one with the parameters of an attached one takes its place."""
         if optimizer in self.optimizers:
@@ -259,33 +209,8 @@ class Steps:
     def _trained_by(self, optimizer: Optimizer) -> set[int]:
         return {id(parameter) for parameter in parameters_of(optimizer) if parameter.requires_grad}
 
-    def _before_any_step(self, optimizer: Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        """Begin a step that has not passed the replaced method, such as the first of a new optimizer."""
-        if self._in_step:
-            if optimizer in self._open_calls:
-                self._open_calls.append(optimizer)
-            return None
-        if not self.follows(optimizer):
-            self._count_unseen(optimizer)
-            return None
-        # The first of the arguments is the optimizer itself.
-        closure = args[1] if len(args) > 1 else options.get("closure")
-        if closure is not None:
-            args = args[:1]
-            options = options | {"closure": self._with_sync(closure, optimizer)}
-        self._before_update(optimizer)
-        self._open_calls.append(optimizer)
-        return args, options
-
-    def _after_any_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if optimizer not in self._open_calls:
-            return
-        self._open_calls.pop()
-        if not self._open_calls:
-            self._end_update(optimizer)
-            self._after_update(optimizer)
-
-    def _count_unseen(self, optimizer: Optimizer) -> None:
+    @override
+    def _before_other_step(self, optimizer: Optimizer) -> None:
         of_model = set(map(id, self.driver.module.parameters()))
         if self._is_independent(optimizer) and not of_model.isdisjoint(self._trained_by(optimizer)):
             self._unseen_steps += 1
@@ -295,10 +220,6 @@ class Steps:
                 f"attach: a new {type(optimizer).__name__} trains different parameters from the attached optimizer, "
                 "which no longer steps, so nothing is exchanged; call run.finish(), then attach the new optimizer"
             )
-
-
-def _not_compiled(function: Callable[..., Any]) -> Any:
-    return torch.compiler.disable(lambda *args: function(*args))  # type: ignore[no-untyped-call]
 
 
 def _is_called_by_scaler() -> bool:

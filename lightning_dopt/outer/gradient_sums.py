@@ -82,7 +82,7 @@ class GradientSums:
     def _held(self, optimizer: Optimizer) -> Iterator[tuple[_Sum, Tensor, dict[str, Any]]]:
         for group in optimizer.param_groups:
             for parameter in group["params"]:
-                if id(parameter) in self._names and parameter.requires_grad:
+                if id(parameter) in self._names:
                     yield self._sums[self._names[id(parameter)]], parameter, group
 
     # ------------------------------------------------------------------ in each step

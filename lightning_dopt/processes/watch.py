@@ -353,7 +353,8 @@ class Watch:
         if ended:
             ranks = ", ".join(map(str, ended))
             last = min(ended.values())
-            line = f"rank {self.rank} waits in step {now}, but rank(s) {ranks} had no more batches after {last} steps"
+            cause = f"had no more batches after {last} steps, or left the next step out"
+            line = f"rank {self.rank} waits in step {now}, but rank(s) {ranks} {cause}"
             line = f"OutOfStepError: {line}; give all ranks the same number of batches, or use {rendezvous.own_pace()}"
             self._notes.write("failed", f"{now}|{line}")
             with contextlib.suppress(Exception):

@@ -2,7 +2,9 @@
 
 import pytest
 import torch
+from lightning.pytorch.callbacks import StochasticWeightAveraging
 from torch import nn
+from torch.utils.data import DataLoader
 
 from lightning_dopt.callbacks import FreezeBatchNorm
 from lightning_dopt.errors import RefusalError
@@ -38,3 +40,18 @@ def test_the_frozen_statistics_are_those_of_all_ranks(strategy, tmp_path):
 def test_a_point_outside_of_the_run_is_refused(after):
     with pytest.raises(RefusalError, match="after="):
         FreezeBatchNorm(after)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["ddp", "compressed_ddp", "slow_link"])
+def test_the_last_pass_of_weight_averaging_measures_the_statistics_again(strategy):
+    def job(rank):
+        torch.manual_seed(rank)
+        module = Regressor(lambda: nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 1)), adam)
+        batches = [(3 * torch.randn(256, 4) + 2, torch.ones(256, 1)) for _ in range(8)]
+        callbacks = [StochasticWeightAveraging(0.01, 2, 1, device=None), FreezeBatchNorm(0.5)]
+        made = trainer(strategy, max_epochs=3, limit_val_batches=0, callbacks=callbacks, use_distributed_sampler=False)
+        made.fit(module, DataLoader(batches, batch_size=None))
+        return module.net[0].running_mean.mean().item(), module.net[0].running_var.mean().item()
+
+    assert on_ranks(job, timeout=200)[0] == pytest.approx((2, 9), rel=0.1)

@@ -284,6 +284,9 @@ SUBJECTS = {EXACT: Subject("compressed_ddp", options={"codec": dopt.Identity()},
 _BY_MACHINE = {"within": "auto"}
 ON_TWO_NODES = {
     f"{name} on two nodes": replace(SUBJECTS[name], options=SUBJECTS[name].options | options, ranks=4, nodes=2)
-    for name, options in {EXACT: {}, "gossip": {}, "compressed_ddp": {}, "demo": {}, "local_sgd": _BY_MACHINE}.items()
+    for name, options in {
+        **{name: {} for name in (EXACT, "gossip", "compressed_ddp", "demo", "slow_link", "pooled")},
+        "local_sgd": _BY_MACHINE,
+    }.items()
 }
 """Two nodes of two devices, where each node is one replica."""

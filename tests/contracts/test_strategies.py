@@ -25,6 +25,15 @@ PACKAGE = str(Path(dopt.__file__).parent)
 LAYOUTS = ("diloco", "pipeline", "sharded", "zeroth_order")
 """The strategies that lay a replica out in different ways; every promise is tried with them."""
 EVERY = SUBJECTS | ON_TWO_NODES
+ON_ALL_NODES = (
+    "exact_resume",
+    "weights_between_batches",
+    "best_weights_back",
+    "finetuning",
+    "two_optimizers",
+    "step_at_epoch_end",
+)
+"""The rows that run on two nodes of two devices under each strategy: writes, unfreezing and manual optimization."""
 
 
 def cells():
@@ -38,7 +47,7 @@ def cells():
             if chosen or warning(row, subject) is not None:
                 yield pytest.param(row, name, marks=[pytest.mark.smoke] * (row == "exact_resume"))
         for turn, name in enumerate(ON_TWO_NODES):
-            if FULL or turn == k % len(ON_TWO_NODES) or row == "exact_resume":
+            if FULL or turn == k % len(ON_TWO_NODES) or row in ON_ALL_NODES:
                 yield pytest.param(row, name, marks=[pytest.mark.smoke] * (row == "exact_resume"))
 
 

@@ -280,8 +280,6 @@ def test_a_wrong_option_is_refused_before_any_process_starts(monkeypatch: pytest
     graph = FromAdjacency([[1, 2], [0], [0]])
     with pytest.raises(ValueError, match=r"^FromAdjacency\(n=2\): the graph has 3 ranks[^\n]*$"):
         trainer(ReplicaStrategy(plan=plans.gossip(graph))).fit(Regressor(), regression())
-    with pytest.raises(ValueError, match=r"^Trainer\(sync_batchnorm=True\)[^\n]*$"):
-        trainer(ReplicaStrategy(plan=plans.local_sgd(4)), sync_batchnorm=True).fit(Regressor(), regression())
     with pytest.raises(ValueError, match=r"^ReplicaStrategy\(timeout=[^\n]*$"):
         ReplicaStrategy(timeout=timedelta(0))
     with pytest.raises(AssertionError, match="a process was started"):

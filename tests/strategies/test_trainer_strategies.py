@@ -187,8 +187,6 @@ def test_an_unknown_option_is_refused_under_the_name_that_was_written() -> None:
 
 def test_what_is_refused_before_processes_start() -> None:
     quiet()
-    with pytest.raises(ValueError, match=r"^Trainer\(sync_batchnorm=True\): .*buffers='average'$"):
-        trainer(dopt.LocalSGDStrategy(), sync_batchnorm=True)
     uneven = Plan([Sync(signal="delta", topology=Ring())])
     with pytest.raises(ValueError, match=r"^Sync\(signal='delta', topology=Ring.*anchors"):
         trainer(ReplicaStrategy(plan=uneven), 4)

@@ -6,6 +6,10 @@ import warnings
 from contextlib import contextmanager
 from unittest import mock
 
+from lightning.pytorch import Callback
+
+from tests.support.trainer_tools import flat
+
 
 def place(rank, devices):
     """Give this process the variables of a launcher that starts so many ranks on each node."""
@@ -24,3 +28,10 @@ def listening():
         warnings.simplefilter("always")
         yield lines
     lines += [str(each.message) for each in caught]
+
+
+class LastWeights(Callback):
+    """Has a rank's own weights after its last batch, before any final mean."""
+
+    def on_train_batch_end(self, trainer, module, *_):
+        self.weights = flat(module)

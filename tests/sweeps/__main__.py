@@ -15,14 +15,14 @@ from benchmarks import tables
 from tests.support import startup
 from tests.support.trainer_tools import quiet
 from tests.sweeps import lists
-from tests.sweeps.harness import CRASHES, VERDICTS, WORKS, WRONG, Trial
+from tests.sweeps.harness import CRASHES, VERDICTS, WORKS, WRONG
 
 
 def judge(title, name, methods, folder):
     file = folder / title / f"{name}.json"
     file.parent.mkdir(parents=True, exist_ok=True)
     verdicts = json.loads(file.read_text()) if file.exists() else {}
-    trial = Trial(lists.cases(title)[name])
+    trial = lists.trial(title, name)
     for method in methods:
         verdict, reason = verdicts[method] = trial.verdict(method)
         if verdict != WORKS:

@@ -3,8 +3,11 @@
 from functools import cache
 from importlib import import_module
 
+from tests.sweeps.harness import Trial
+
 TITLES = {
     "trainer_features": "callbacks, precisions and tuner of Lightning",
+    "manual_optimization": "patterns of manual optimization, on two nodes of two",
     "schedulers": "schedulers of torch and timm",
     "optimizers": "optimizers of torch, timm and transformers",
     "layers": "layers of `torch.nn`",
@@ -25,3 +28,9 @@ WITHOUT_CONTROL = {
 @cache
 def cases(name):
     return import_module(f"tests.sweeps.{name}").cases()
+
+
+def trial(title, name):
+    """Return the trial of an entry. A list may have its own kind."""
+    kind = getattr(import_module(f"tests.sweeps.{title}"), "OwnTrial", Trial)
+    return kind(cases(title)[name])

@@ -27,9 +27,9 @@ def cases(title):
 def test_a_seeded_sample(title, number):
     names = sorted(cases(title).keys() - lists.WITHOUT_CONTROL.keys())
     random.Random(0).shuffle(names)
-    is_whole = FULL or title == "architectures"
+    is_whole = FULL or title in ("architectures", "manual_optimization")
     for name in names[number % len(names) :: SAMPLE if is_whole else len(names)]:
-        trial = Trial(cases(title)[name])
+        trial = lists.trial(title, name)
         for method in trial.case.methods:
             verdict, reason = trial.verdict(method)
             assert verdict in (WORKS, REFUSED), f"{name} under {method}: {reason}"

@@ -26,7 +26,7 @@ METHODS = {
     "DDP": (dopt.Plan(), 1),
     '`"compressed_ddp"`': (dopt.plans.compressed_ddp(), SERVERS),
     '`"gossip"`': (dopt.plans.gossip(order="awc"), SERVERS),
-    "`GossipStrategy()`: all sixteen devices gossip": (dopt.plans.gossip(), SERVERS * DEVICES),
+    "`GossipStrategy(within=1)`: all sixteen devices gossip": (dopt.plans.gossip(), SERVERS * DEVICES),
 }
 TASKS = {
     "a two-layer GPT": replace(JOBS["small_gpt"], steps=STEPS, batch_size=1, rate=6e-3),

@@ -44,6 +44,7 @@ class AsyncStrategy(ReplicaStrategy):
     """
 
     _takes_within = False
+    _follows_any_step = False
     steps_alone = True
 
     def __init__(self, **options: Any) -> None:

@@ -167,6 +167,23 @@ def check_optimizers(plan: Plan, inner: list[Optimizer], clipping: str, scaling:
     check_directions(plan, inner, clipping, scaling)
 
 
+def refuse_divided_optimizers(plan: Plan, inner: list[Optimizer]) -> None:
+    """Refuse an optimizer that lets each rank step some of the tensors for all, if replicas have different gradients.
+
+    Raises:
+        ValueError: there is one.
+    """
+    between = plan.between_replicas()
+    averages_gradients = any(sync.what.slot == "gradients" and sync.topology.complete for sync in between)
+    for optimizer in inner:
+        names = {kind.__name__ for kind in type(optimizer).__mro__}
+        if "ZeroRedundancyOptimizer" in names and not averages_gradients:
+            raise RefusalError(
+                "ZeroRedundancyOptimizer: would step each tensor with the gradients of one replica only; use its plain "
+                'optimizer, or strategy="compressed_ddp"'
+            )
+
+
 def check_late_steps(leave_out: int, module: LightningModule, trainer: Any) -> None:
     """Refuse a module with steps that a late rank cannot leave out.
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch.distributed as dist
@@ -37,6 +37,7 @@ from lightning_dopt.strategies.base.loop import Loop, TrainerLoop
 from lightning_dopt.strategies.base.meter import Meter
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex, parameters_of
 from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
+from lightning_dopt.strategies.base.safety_net import SafetyNet
 from lightning_dopt.strategies.base.two_passes import check_two_passes, first_pass, second_pass
 from lightning_dopt.strategies.base.weight_copies import CopiesOfWeights
 from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
@@ -88,8 +89,11 @@ class LoopDriver:
         """The index of the optimizer that steps next, until its gradients are synchronized."""
         self._has_warned_of_silence = False
         self._plan = plan
+        self.toggled: set[int] = set()
+        """The identities of the weights that ``training_step`` freezes and unfreezes by itself. They count as trainable."""
         self.unstepped = self._watch_steps(plan)
         self._connect()
+        self.net = SafetyNet(lambda: self.engine, compares=plan is not None or self.engine.within_machine)
         self.meter = Meter(None, self.engine.world, step_seconds)
         self.speeds: Speeds | None = None
         if self._waits_for_slowest_machine():
@@ -168,6 +172,42 @@ class LoopDriver:
         if self._plan is None or not trained or not weights.keys() >= set(trained):
             return []
         return [weights[name] for name in set(trained).symmetric_difference(self.trained)]
+
+    @contextmanager
+    def untoggled(self) -> Iterator[None]:
+        """Within the block, the :attr:`toggled` weights require a gradient."""
+        frozen = [p for p in self.module.parameters() if id(p) in self.toggled and not p.requires_grad]
+        with ExitStack() as stack:
+            for parameter in frozen:
+                stack.callback(parameter.requires_grad_(True).requires_grad_, False)
+            yield
+
+    @property
+    def has_other_optimizers(self) -> bool:
+        """Whether the loop has replaced an optimizer since the engine was made."""
+        return self.loop.optimizers != self.index.optimizers
+
+    def follow_optimizers(self, reconnect: Callable[[], None]) -> None:
+        """Continue the plan as after a resume, with the present optimizers of the loop. Collective.
+
+        Args:
+            reconnect: Calls :meth:`reconnect`, and renews what depends on the engine.
+        """
+        old = self.engine
+        old.run(old.wait_pending())
+        self.writes.compare()
+        # Reconnecting replaces both the engine and the record of writes.
+        state = old.state_dict()
+        written = self.writes.was_written()
+        reconnect()
+        engine = self.engine
+        if engine.groups == old.groups and list(engine.parameters) == list(old.parameters):
+            engine.load_state_dict(state)
+        else:
+            engine.load_schedules(old.schedules())
+            engine.run(engine.restart())
+        if written:
+            self.writes.write()
 
     def follow_trained(self, reconnect: Callable[[], None]) -> bool:
         """Continue the plan with the parameters that are trained now, and return whether these are others. Collective.
@@ -250,10 +290,7 @@ class LoopDriver:
         """
         engine = self.engine
         position = self.position(optimizer)
-        if position == self.index.clock and not self.automatic and not engine.begun:
-            raise RefusalError(
-                "Blocking(order='cta' or 'awc'): needs one step of the clock optimizer per training_step; use order='atc'"
-            )
+        self._refuse_second_step(position)
         closure = self.writes.before_update(closure)
         if self.idle:
             return closure
@@ -264,18 +301,39 @@ class LoopDriver:
                 self.watch_gradients()
             out = first_pass(engine, closure) if engine.corrections else closure()
             if engine.passes == 2:
-                second_pass(engine, closure, self.module, self._group(position))
+                second_pass(engine, closure, self.module, self.group(position))
             # Usually after_backward() has done this. It has not if the closure has run two backward passes, or none.
             self._sync_gradients()
             return out
 
         return closure_and_sync
 
+    def _refuse_second_step(self, position: int) -> None:
+        if position == self.index.clock and not self.automatic and not self.engine.begun:
+            raise RefusalError(
+                "Blocking(order='cta' or 'awc'): needs one step of the clock optimizer per training_step; use order='atc'"
+            )
+
+    def average_early(self, group: int) -> bool:
+        """Average a group of gradients before its optimizer is known to step. Return whether that is all they need."""
+        self.meter.computed()
+        is_complete: bool = self.engine.run(self.engine.on_early_gradients(self._loss_scale(), group))
+        self.padding.clear_gradients()
+        return is_complete
+
+    def accept_mean(self, optimizer: Optimizer) -> None:
+        """Take the place of :meth:`wrap` for a step along the complete result of :meth:`average_early`."""
+        position = self.position(optimizer)
+        self._refuse_second_step(position)
+        self.writes.before_update(ignore)()
+        self._note_gradients(position)
+        self.engine.run(self.engine.accept_gradients(self.group(position)))
+
     def watch_gradients(self) -> None:
         """Let gradient syncs start during the next backward pass, if an optimizer steps after it."""
         # With a scale, ranks must first agree that all gradients are finite.
         if self._stepping is not None and self._loss_scale() is None:
-            self.engine.watch_gradients(self._group(self._stepping))
+            self.engine.watch_gradients(self.group(self._stepping))
 
     def after_backward(self) -> None:
         """Synchronize now, if an optimizer steps after this backward pass, so that hooks see mean gradients."""
@@ -288,14 +346,17 @@ class LoopDriver:
             return
         # Both the closure and after_backward() call this, and only the first call counts.
         self._stepping = None
+        self._note_gradients(position)
+        self.engine.run(self.engine.on_gradients(self._loss_scale(), self.group(position)))
+        self.padding.clear_gradients()
+
+    def _note_gradients(self, position: int) -> None:
         if position == self.index.clock:
             self.meter.computed_gradients()
         else:
             self.meter.computed()
-        self.engine.run(self.engine.on_gradients(self._loss_scale(), self._group(position)))
-        self.padding.clear_gradients()
 
-    def _group(self, position: int) -> int:
+    def group(self, position: int) -> int:
         """Return the engine's group of gradients for the optimizer with an index."""
         return position if self.index.several else 0
 
@@ -316,7 +377,12 @@ class LoopDriver:
             self.speeds.stepped()
         if engine.can_skip_step_hooks:
             engine.count()
-            return
+        else:
+            self._run_syncs()
+        self.net.after_step()
+
+    def _run_syncs(self) -> None:
+        engine = self.engine
         self.unstepped.compare()
         if engine.communicates():
             # The round would otherwise undo what the user's code has written.
@@ -374,6 +440,7 @@ class LoopDriver:
             as_it_is: Whether the weights must not move again, so that messages in flight are only waited for.
         """
         self.warn_of_silence()
+        self.net.finish()
         if as_it_is:
             later.flush()
             self.engine.run(self.engine.wait_pending())
@@ -441,6 +508,8 @@ class PlanDriver(LoopDriver):
         checks.refuse_schedulers(plan, self.trainer.lr_scheduler_configs)
         check_two_passes(self.engine, self.module, self.trainer)
         checks.check_training(plan, self.index.optimizers, self.trainer)
+        if self.engine.world.size > plan.within:
+            checks.refuse_divided_optimizers(plan, self.index.optimizers)
         if clips_for(self.trainer, plan):
             self._patches.callback(patch(self.trainer.precision_plugin, clip_gradients=ignore))
 

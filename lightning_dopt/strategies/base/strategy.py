@@ -253,9 +253,11 @@ class BaseStrategy(RankFiles):
 
     @override
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        """Stop if another machine is lost."""
+        """Stop if another machine is lost, and look for training that has slipped past the plan."""
         if self._watch is not None:
             self._watch.raise_if_cut_off(self._step)
+        if self.driver is not None:
+            self.driver.net.before_batch(self._trainer.accumulate_grad_batches)
         super().on_train_batch_start(batch, batch_idx)
 
     def _start_training(self) -> None:

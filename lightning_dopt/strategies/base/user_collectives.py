@@ -6,6 +6,7 @@ from lightning_dopt.comm import groups
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.lightning._private import count_collectives, ranks_of_groups
 from lightning_dopt.plan import Plan
+from lightning_dopt.sync.two_levels import keeps_replicas_equal
 
 IN_A_ROW = 4
 """After so many steps in a row with a collective, the loop is taken to call one in every step."""
@@ -28,14 +29,15 @@ class UserCollectives:
     """Watches the counters of the default process group and of the user's own. Plans have separate groups.
 
     Args:
-        plan: The plan. If it communicates in every step itself, nothing is watched.
+        plan: The plan. If it keeps all replicas equal in every step, nothing is watched.
         world_size: The number of ranks.
         per_machine: The ranks of one machine. A group within one of several machines does not use the link.
     """
 
     def __init__(self, plan: Plan, world_size: int, per_machine: int) -> None:
         has_local_steps = any(sync.when.period != 1 for sync in plan)
-        self._is_watching = world_size > 1 and has_local_steps
+        replicas_differ = bool(plan.syncs) and not keeps_replicas_equal(plan.between_replicas())
+        self._is_watching = world_size > 1 and (has_local_steps or replicas_differ)
         self._per_machine = per_machine if per_machine < world_size else 1
         self._count = self._total()
         self._in_a_row = 0

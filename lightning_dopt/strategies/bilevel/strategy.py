@@ -72,6 +72,7 @@ class BilevelStrategy(ReplicaStrategy):
     """
 
     _takes_within = False
+    _follows_any_step = False
     divides_loss = True
     _steps_by_backward = False
     plan: BilevelPlan

@@ -60,6 +60,7 @@ class Agreement:
         self._flags = flags
         self._changes = changes
         self._watch = watch
+        self._last_step = driver.engine.step
 
     def is_due(self) -> bool:
         """Return whether ranks agree before the next step, because they synchronize in it anyway."""
@@ -78,8 +79,23 @@ class Agreement:
         # New layers need mean gradients in this very step. All ranks add them alike, so none has to be asked.
         cannot_wait = trainable_changed and engine.world.leave_out is None
         if requests is None or cannot_wait:
-            return self._start(stop, Place.BATCH)
+            return self._noting_missed_step(self._start(stop, Place.BATCH))
         return self._start_on_request(stop, trainable_changed or self._driver.unstepped.wants_decision(), requests)
+
+    def _noting_missed_step(self, wait: PendingStop) -> PendingStop:
+        """If the last batch took no step here, tell the ranks that may have taken one, and would wait in it for ever."""
+        step = self._driver.engine.step
+        has_missed = step == self._last_step and not self._driver.automatic and not self.signal.late
+        self._last_step = step
+        watch = self._watch
+        if watch is None or not has_missed:
+            return wait
+
+        def wait_with_note() -> bool:
+            with watch.resting(step):
+                return wait()
+
+        return wait_with_note
 
     def between_syncs(self, stop: bool) -> bool:
         """Agree now, and return whether to stop. Other ranks do the same, or take part before their next sync."""

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from lightning_dopt.lightning import Callback
+from lightning_dopt.strategies.replica.batch_norm import BatchNormGroup
 
 if TYPE_CHECKING:
     from lightning_dopt.strategies.replica.strategy import ReplicaStrategy
@@ -87,5 +88,6 @@ class AfterCallbacks(Callback):
 
 
 def remove_callbacks(trainer: Any) -> None:
-    """Remove the callbacks of this file from a Trainer."""
-    trainer.callbacks[:] = [c for c in trainer.callbacks if not isinstance(c, BeforeCallbacks | AfterCallbacks)]
+    """Remove the callbacks that the strategy has added to a Trainer."""
+    ours = (BeforeCallbacks, AfterCallbacks, BatchNormGroup)
+    trainer.callbacks[:] = [c for c in trainer.callbacks if not isinstance(c, ours)]

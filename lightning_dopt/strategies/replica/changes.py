@@ -26,7 +26,7 @@ class Changes:
 
     def reset(self) -> None:
         """Compare with the present module from now on."""
-        self._trainable = _trainable(self.module)
+        self._trainable = _trainable(self.module, self._driver.toggled)
         self._hashes = self._present_hashes()
 
     def _present_hashes(self) -> list[int]:
@@ -40,7 +40,9 @@ class Changes:
     @property
     def trainable_changed(self) -> bool:
         """Whether other parameters are trainable."""
-        return _trainable(self.module) != self._trainable or self._driver.unstepped.has_new_optimizer
+        return (
+            _trainable(self.module, self._driver.toggled) != self._trainable or self._driver.unstepped.has_new_optimizer
+        )
 
     @property
     def trained_changed(self) -> bool:
@@ -49,14 +51,15 @@ class Changes:
 
     def follow(self) -> bool:
         """Continue the plan with the parameters that are trained now, and return whether these are others. Collective."""
-        self._trainable = _trainable(self.module)
-        return self._driver.follow_trained(self._reconnect)
+        self._trainable = _trainable(self.module, self._driver.toggled)
+        with self._driver.untoggled():
+            return self._driver.follow_trained(self._reconnect)
 
 
-def _trainable(module: nn.Module) -> list[int]:
+def _trainable(module: nn.Module, toggled: set[int]) -> list[int]:
     """The trainable parameters, by identity. ``named_parameters`` takes ten times as long, and this is asked before every batch."""
-    found = [id(p) for p in module._parameters.values() if p is not None and p.requires_grad]
+    found = [id(p) for p in module._parameters.values() if p is not None and (p.requires_grad or id(p) in toggled)]
     for child in module._modules.values():
         if child is not None:
-            found += _trainable(child)
+            found += _trainable(child, toggled)
     return found

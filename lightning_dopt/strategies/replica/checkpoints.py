@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from dataclasses import asdict
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +22,7 @@ from lightning_dopt.processes.failure import may_spoil_weights
 from lightning_dopt.strategies.base.replicas import warn_of_other_plan
 from lightning_dopt.strategies.base.settle import Stored, has_method, obstacle
 from lightning_dopt.strategies.replica.own_weights import find_origins, with_own_weights
+from lightning_dopt.strategies.replica.rhythm import Rhythm
 
 if TYPE_CHECKING:
     from lightning_dopt.strategies.replica.strategy import ReplicaStrategy
@@ -90,6 +92,15 @@ class ReplicaCheckpoints:
             return None
         with replica_files.same_format(self._restored_from, {}):
             return Stored.of_engine(self._restored["engine"])
+
+    def restored_manual_state(self) -> tuple[Rhythm, bool]:
+        """Return the rhythm with which manual optimization begins, and whether ``manual_backward`` averages gradients."""
+        if self._restored is None:
+            return Rhythm(), True
+        stored = self._restored.get("manual")
+        if stored is None:
+            return Rhythm(), False
+        return Rhythm(**stored["rhythm"]), stored["averages_early"]
 
     # ------------------------------------------------------------------ while training
 
@@ -280,8 +291,12 @@ class ReplicaCheckpoints:
         assert engine is not None
         # A message in flight is saved as its result.
         engine.run(engine.wait_pending())
+        manual = None
+        if strategy.rhythm is not None:
+            manual = {"rhythm": asdict(strategy.rhythm), "averages_early": strategy.averages_early}
         return {
             "state_dict": self._state_dict(),
+            "manual": manual,
             "engine": engine.state_dict(),
             "unstepped": strategy.left_out,
             "trained": strategy.trained,

@@ -11,7 +11,6 @@ from lightning_dopt.comm.links import make_links
 from lightning_dopt.engine.late import check_late
 from lightning_dopt.engine.lost_peers import check_links
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import _private
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.strategies.replica.pacer import check_pace
 from lightning_dopt.sync.two_levels import check_fixed_ranks
@@ -47,8 +46,6 @@ def check_tolerance(strategy: ReplicaStrategy) -> None:
 
 def check_ranks(strategy: ReplicaStrategy) -> None:
     """Refuse options that do not suit the ranks of the Trainer."""
-    if _private.layer_sync(strategy) is not None:
-        raise RefusalError("Trainer(sync_batchnorm=True): makes every forward pass communicate; use buffers='average'")
     name = type(strategy).__name__
     size = strategy.num_nodes * strategy.num_processes
     strategy.plan.check(size)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Literal
 
 import torch
@@ -32,6 +32,7 @@ from lightning_dopt.lightning import (
     TrainerFn,
     TrainerStatus,
     _private,
+    rank_zero_info,
 )
 from lightning_dopt.plan import Plan, StateDtype, Sync
 from lightning_dopt.processes.stop_signal import StopSignal
@@ -58,14 +59,18 @@ from lightning_dopt.strategies.base.user_collectives import UserCollectives
 from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
 from lightning_dopt.strategies.replica.agreement import Agreement
 from lightning_dopt.strategies.replica.around_callbacks import AfterCallbacks, BeforeCallbacks, remove_callbacks
+from lightning_dopt.strategies.replica.batch_norm import BatchNormGroup, group_of_replica, unassigned_layers
 from lightning_dopt.strategies.replica.changes import Changes
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
 from lightning_dopt.strategies.replica.data_sizes import examples_of_ranks, tell_weights
 from lightning_dopt.strategies.replica.evaluation import Evaluation
+from lightning_dopt.strategies.replica.manual import ManualSteps
 from lightning_dopt.strategies.replica.options import check_ranks, check_tolerance, given_plan
 from lightning_dopt.strategies.replica.pacer import Pacer, check_module, check_pace, skipped_loss
 from lightning_dopt.strategies.replica.places import Place
+from lightning_dopt.strategies.replica.rhythm import Rhythm
 from lightning_dopt.sync.pace import LocalSteps
+from lightning_dopt.sync.two_levels import keeps_replicas_equal
 from lightning_dopt.topology.data_weights import uncounted
 
 
@@ -134,6 +139,8 @@ class ReplicaStrategy(Collectives):
     _engine_class: type[Engine] = Engine
     _steps_by_backward = True
     """Whether the gradients of a backward pass show which weights are trained."""
+    _follows_any_step = True
+    """Whether the plan can follow steps that pass Lightning's wrapper by, and optimizers that are replaced."""
     _takes_within = True
     """Whether this class leaves it to the option ``within`` which ranks form a replica."""
     writes = True
@@ -148,6 +155,12 @@ class ReplicaStrategy(Collectives):
     """The names of the weights that the plan has."""
     left_out: Sequence[str] = ()
     """The weights that require a gradient, and that the plan leaves out since nothing steps them."""
+    rhythm: Rhythm | None = None
+    """Under manual optimization, the history of the counting optimizer."""
+    averages_early = True
+    """Whether ``manual_backward`` averages gradients. It does not in a run that 0.5.0 began."""
+    _manual: ManualSteps | None = None
+    _batch_norm: BatchNormGroup | None = None
     _changes: Changes | None = None
     _agreement: Agreement | None = None
     _evaluation: Evaluation | None = None
@@ -362,6 +375,9 @@ class ReplicaStrategy(Collectives):
         else:
             self._share_start(module)
 
+        self.rhythm = None
+        if self._follows_any_step and not module.automatic_optimization:
+            self.rhythm, self.averages_early = self._checkpoints.restored_manual_state()
         self._connect()
         assert self.driver is not None
         assert self._changes is not None
@@ -379,8 +395,27 @@ class ReplicaStrategy(Collectives):
         self._evaluation = Evaluation(self, self.driver, self._agreement, self._checkpoints)
         self._handle_signals(self._agreement)
         trainer.callbacks.insert(0, BeforeCallbacks(self, gradients=not self.driver.idle))
+        self._join_batch_norm(module)
         if self.evaluate != "local":
             warn_of_averages(self.plan, self.world_size, trainer.callbacks)
+
+    def _join_batch_norm(self, module: LightningModule) -> None:
+        """Let synchronized batch normalization act among the devices that have one model and fast links. Collective."""
+        layers = unassigned_layers(module)
+        if not layers or self.world_size == 1:
+            return
+        size = self.plan.within
+        is_one_model = keeps_replicas_equal(self.plan.between_replicas()) and not self.may_miss_ranks
+        if is_one_model and (self.machines.count == 1 or self._joins_hosted_runs):
+            size = self.world_size
+        among = (
+            f"the {size} devices of each replica" if size > 1 else "nothing, since each device is a replica of its own"
+        )
+        rank_zero_info(f"{self._name_in_notices}: batch normalization is synchronized among {among}")
+        if size < self.world_size:
+            assert self.world is not None
+            self._batch_norm = BatchNormGroup(layers, group_of_replica(size, self.timeout, self.world.site_backend))
+            self._trainer.callbacks.insert(0, self._batch_norm)
 
     def _options(self) -> str:
         """The options that must be equal on all ranks, as text."""
@@ -397,6 +432,7 @@ class ReplicaStrategy(Collectives):
         """Create the engine, and what depends on it, for the parameters that are trainable now."""
         module = self.lightning_module
         assert module is not None
+        self._close_manual_steps()
         if self.driver is None:
             # Leaving weights out needs ranks that can agree to take them back.
             plan = self.plan if self._on_write == "agree" and self._steps_by_backward else None
@@ -425,6 +461,14 @@ class ReplicaStrategy(Collectives):
         self._has_local_steps = self.driver.idle and not measures_steps and not self.driver.index.several
         if self.pacer is not None:
             self.pacer.engine = self.engine
+        if self.rhythm is not None:
+            count = partial(self._sync_parameters, self.driver)
+            self._manual = ManualSteps(self.driver, self.rhythm, count, self.averages_early)
+
+    def _close_manual_steps(self) -> None:
+        manual, self._manual = self._manual, None
+        if manual is not None:
+            manual.close()
 
     def _is_last_step(self) -> bool:
         """Whether training has reached its planned end. ``should_stop`` does not count, since ranks may differ in it."""
@@ -487,6 +531,41 @@ class ReplicaStrategy(Collectives):
     # ------------------------------------------------------------------ the step
 
     @override
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        """Follow layers and optimizers that hooks have changed, where that cannot wait for the next agreement."""
+        super().on_train_batch_start(batch, batch_idx)
+        driver = self.driver
+        if driver is None:
+            return
+        assert self._changes is not None
+        if driver.has_other_optimizers:
+            self._follow_optimizers(driver, self._changes)
+        elif self._begun and self._shares_gradients and self._changes.trainable_changed:
+            # Ranks that step a new layer along their own gradients would stay apart.
+            self._changes.follow()
+
+    @property
+    def _shares_gradients(self) -> bool:
+        assert self.engine is not None
+        return any(self.engine.gradients) and self.world_size > 1 and not self.may_miss_ranks
+
+    def _follow_optimizers(self, driver: PlanDriver, changes: Changes) -> None:
+        """Continue with the optimizers that the user's code has given the Trainer. Collective."""
+        if driver.engine.corrections or not self._follows_any_step:
+            raise RefusalError(
+                f"{self._name_in_notices}: this method cannot follow a new optimizer during a fit; return all optimizers from "
+                "configure_optimizers, or train each phase in a fit of its own"
+            )
+        if not self._begun:
+            self._begin_training()
+        elif changes.trainable_changed:
+            changes.follow()
+        if driver.has_other_optimizers:
+            with driver.untoggled():
+                driver.follow_optimizers(self._connect)
+        driver.check()
+
+    @override
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the syncs that come before the forward pass, then the module's training step."""
         assert self.driver is not None
@@ -508,7 +587,26 @@ class ReplicaStrategy(Collectives):
         if self.driver.engine.is_late:
             return skipped_loss(self.root_device)
         self.driver.before_step()
-        return super().training_step(*args, **kwargs)
+        if self._manual is None:
+            return super().training_step(*args, **kwargs)
+        self._manual.begin_batch()
+        output = super().training_step(*args, **kwargs)
+        self._manual.end_batch()
+        self._user_collectives.after_trainer_step()
+        return output
+
+    @override
+    def pre_backward(self, closure_loss: torch.Tensor) -> None:
+        """Under manual optimization, look at what the module has done to its gradients."""
+        if self._manual is not None:
+            self._manual.before_backward()
+
+    @override
+    @contextmanager
+    def block_backward_sync(self) -> Iterator[None]:  # type: ignore[override]
+        """Within the block, ``manual_backward`` leaves each rank its own gradients, as under DDP."""
+        with nullcontext() if self._manual is None else patched(self._manual, is_blocked=True):
+            yield
 
     @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
@@ -517,6 +615,9 @@ class ReplicaStrategy(Collectives):
             self._begin_training()
         driver = self.driver
         assert driver is not None
+        if self._manual is not None:
+            # Its hooks on the optimizers do the rest.
+            return super().optimizer_step(optimizer, self._manual.then_sync(closure, optimizer), model, **kwargs)
         engine = driver.engine
         if self._has_local_steps and engine.can_skip_step_hooks:
             return self._local_step(driver, optimizer, closure, model or driver.module, kwargs)
@@ -570,8 +671,10 @@ class ReplicaStrategy(Collectives):
             self.pacer.resume()
 
     def after_backward(self) -> None:
-        """Synchronize gradients before any hook sees them, if an optimizer steps next."""
-        if self.driver is not None:
+        """Synchronize gradients before any hook sees them, if an optimizer steps next or the module has called the pass."""
+        if self._manual is not None:
+            self._manual.after_backward()
+        elif self.driver is not None:
             self.driver.after_backward()
 
     def _measure(self, driver: PlanDriver) -> None:
@@ -608,7 +711,7 @@ class ReplicaStrategy(Collectives):
         self._signal.exchange_now = None
         if not self.in_step or self.leave_out > 0:
             return
-        if self.engine.together and not self._signal.late:
+        if self.engine.may_agree_between_syncs and not self._signal.late:
             self._signal.exchange_now = self._agreement.between_syncs
         elif self._watch is not None and (self.engine.together or not self.tolerant):
             # The usual agreement would take two rounds with overlap, and up to 32 between neighbors.
@@ -750,6 +853,10 @@ class ReplicaStrategy(Collectives):
         if self.fitting and self._trainer.state.status == TrainerStatus.RUNNING:
             self.end_training()
         self._end_watch()
+        self._close_manual_steps()
+        batch_norm, self._batch_norm = self._batch_norm, None
+        if batch_norm is not None:
+            batch_norm.close()
         if self._device is not None:  # a fit was set up
             remove_callbacks(self._trainer)
         self._device = None

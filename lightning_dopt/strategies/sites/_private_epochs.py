@@ -54,11 +54,6 @@ def is_within_epoch(trainer: Any) -> bool:
     return bool(counts.started > counts.processed)
 
 
-def updates_only_statistics(trainer: Any) -> bool:
-    """Return whether this is the epoch that ``StochasticWeightAveraging`` adds for batch normalization."""
-    return bool(trainer.fit_loop._skip_backward)
-
-
 def call_hook(trainer: Any, owner: Any, name: str) -> None:
     """Call a hook of the module or of one callback as Lightning does, so that it may log."""
     if owner is trainer.lightning_module:

@@ -418,7 +418,7 @@ class HostedLoop(TrainerLoop):
             # An epoch in which no optimizer steps would never reach its last step.
             return steps_left * self._reading.step_batches <= 1 + 1e-9 or (ends_pass and self._reading.is_idle)
         ends_step = ends_pass or self._batches.current.ready % trainer.accumulate_grad_batches == 0
-        return bool(ends_step and (steps_left <= 1 or private.updates_only_statistics(trainer)))
+        return bool(ends_step and (steps_left <= 1 or _private.updates_only_statistics(trainer)))
 
     def after_batch(self) -> None:
         """Count the batch, and begin a further pass if the loader has ended before the epoch."""

@@ -34,7 +34,7 @@ from pathlib import Path
 import torch
 from lightning.pytorch.accelerators import Accelerator, AcceleratorRegistry
 
-from tests.support.pretended_gpu import nccl, streams
+from tests.support.pretended_gpu import batch_norm, nccl, streams
 from tests.support.pretended_gpu.signatures import take_signatures
 from tests.support.pretended_gpu.streams import Event, Stream
 from tests.support.pretended_gpu.streams import launch as launch
@@ -125,4 +125,5 @@ FAR = torch.device("far", 0)
 torch._register_device_module("far", _functions())
 AcceleratorRegistry.register("far", Far)
 nccl.install(FAR)
+batch_norm.install()
 torch.library.impl("aten::histc", "PrivateUse1", _histc)

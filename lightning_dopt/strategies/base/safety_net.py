@@ -1,0 +1,158 @@
+"""Notices the effects of training that has slipped past the plan, whatever their cause."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from lightning_dopt._utils import later
+from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.engine import Engine
+from lightning_dopt.engine.lines import Lines, values
+from lightning_dopt.sync.two_levels import keeps_replicas_equal
+
+IDLE_BATCHES = 12
+"""Batches without a step of the plan, beyond those of accumulation, after which the weights are looked at."""
+_LOOKS_EVERY = 64
+"""Batches after which that is repeated."""
+_FIRST_COMPARISON = 16
+_COMPARES_EVERY = 256
+"""Ranks compare their weights after 16, 32, 64 and 128 steps, and then at this interval."""
+_ROUNDING = 1e-5
+"""The share of a tensor's size by which unlike devices may differ."""
+
+
+class SafetyNet:
+    """Warns, soon and again at the end, of weights that change without a step of the plan, and of ranks that should be equal.
+
+    Args:
+        engine: Returns the present engine.
+        compares: Whether each rank has a whole replica, and all take each step together.
+    """
+
+    def __init__(self, engine: Callable[[], Engine], compares: bool) -> None:
+        self._engine = engine
+        self._compares = compares
+        self._step: int | None = None
+        self._idle = 0
+        """The batches since the plan has counted a step."""
+        self._first: tuple[int, Tensor] | None = None
+        """The step and a sample of the weights before the first batch."""
+        self._samples: list[Tensor] = []
+        self._has_slipped = False
+        self._are_apart = False
+
+    # ------------------------------------------------------------------ steps that the plan has not seen
+
+    def before_batch(self, accumulated: int) -> None:
+        """Count a batch of a loop that accumulates so many batches for a step."""
+        engine = self._engine()
+        if engine.world.size == 1 or self._has_slipped:
+            return
+        if self._first is None:
+            self._first = (engine.step, self._sample())
+        if engine.step != self._step:
+            self._step = engine.step
+            self._idle = 0
+            return
+        self._idle += 1
+        overdue = self._idle - IDLE_BATCHES - accumulated
+        if overdue >= 0 and overdue % _LOOKS_EVERY in (0, 2, 4):
+            self._look(is_first=overdue % _LOOKS_EVERY == 0)
+
+    def _look(self, is_first: bool) -> None:
+        """Training changes the weights again and again, while loading them does so once."""
+        if is_first:
+            self._samples = []
+        self._samples.append(self._sample())
+        if len(self._samples) == 3 and all(map(_differ, self._samples, self._samples[1:])):
+            self._has_slipped = True
+            self._warn_of_slip(f"after step {self._step}, weights have changed for {self._idle} batches")
+
+    def _sample(self) -> Tensor:
+        return values(Lines(list(self._engine().parameters.values())).take())
+
+    def _warn_of_slip(self, finding: str) -> None:
+        if self._engine().world.rank == 0:
+            warnings.warn(
+                f"{finding} without a step that the strategy has seen, so the ranks have trained alone; change the weights "
+                "by step() of an optimizer from self.optimizers()",
+                stacklevel=1,
+            )
+
+    # ------------------------------------------------------------------ ranks that must be equal
+
+    def after_step(self) -> None:
+        """Compare the ranks, after a few of the steps. Collective."""
+        step = self._engine().step
+        is_early = _FIRST_COMPARISON <= step < _COMPARES_EVERY and step.bit_count() == 1
+        if is_early or step % _COMPARES_EVERY == 0:
+            self._compare(is_end=False)
+
+    def _equal_ranks(self) -> World | None:
+        """Return the ranks that must have the weights of this one, if there are others."""
+        engine = self._engine()
+        world = engine.world
+        may_miss_ranks = world.links is not None or world.leave_out is not None or world.continues
+        if not self._compares or world.size == 1 or may_miss_ranks:
+            return None
+        within = engine.plan.within
+        if within == world.size or keeps_replicas_equal(engine.plan.between_replicas()):
+            return world
+        return world.site(within) if within > 1 else None
+
+    def _compare(self, is_end: bool) -> None:
+        engine = self._engine()
+        ranks = self._equal_ranks()
+        if ranks is not None:
+            apart = engine.run(_apart(engine, ranks))
+            later.read(apart, partial(self._warn_of_difference, list(engine.parameters), engine.step, ranks, is_end))
+
+    def _warn_of_difference(self, names: list[str], step: int, ranks: World, is_end: bool, apart: list[float]) -> None:
+        if not any(apart) or (self._are_apart and not is_end):
+            return
+        self._are_apart = True
+        name = next(name for name, differs in zip(names, apart, strict=True) if differs)
+        when = f"training ends after step {step}, and" if is_end else f"step {step}:"
+        if ranks.rank == 0:
+            warnings.warn(
+                f"{when} ranks that must train one model have different weights, such as {name!r}; let them take the same "
+                "steps, and change weights and averaged gradients alike on all of them",
+                stacklevel=1,
+            )
+
+    # ------------------------------------------------------------------ the end
+
+    def finish(self) -> None:
+        """Look once more, and repeat what was found. Collective."""
+        self._compare(is_end=True)
+        later.flush()
+        if self._first is None:
+            return
+        first_step, sample = self._first
+        if self._has_slipped or (self._engine().step == first_step and _differ(sample, self._sample())):
+            self._warn_of_slip("training ends, and weights have changed")
+
+
+def _differ(one: Tensor, other: Tensor) -> bool:
+    return one.shape != other.shape or not torch.allclose(one, other.to(one), rtol=0.0, atol=0.0, equal_nan=True)
+
+
+def _apart(engine: Engine, ranks: World) -> Comm[Tensor]:
+    """Return for each parameter whether it differs between the ranks. That takes eight bytes for each."""
+    parameters = list(engine.parameters.values())
+    lines = Lines(parameters)
+    sample = values(lines.take()).float().nan_to_num(0.0, 0.0, 0.0)
+    parts = sample.split(lines.lengths)
+    # The gradients of a softmax sum to zero, so a plain sum of its weights would show nothing.
+    weights = torch.arange(max(lines.lengths), device=sample.device).float().square().sin()
+    sums = torch.stack([(part * weights[: len(part)]).sum() for part in parts])
+    sizes = torch.stack([part.norm() for part in parts])
+    label = engine.all_runners[0].label
+    highest, negated_lowest = (yield ranks.all_reduce_max(torch.cat([sums, -sums]), label)).chunk(2)
+    rounding = max(_ROUNDING, *(torch.finfo(parameter.dtype).eps for parameter in parameters))
+    return (highest + negated_lowest > rounding * sizes).float()

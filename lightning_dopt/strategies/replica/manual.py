@@ -1,0 +1,226 @@
+"""Run a plan along the backward passes and the steps that a module with manual optimization really takes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+from typing_extensions import override
+
+from lightning_dopt._utils.patch import ignore
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.lightning import _private
+from lightning_dopt.strategies.base.driver import PlanDriver
+from lightning_dopt.strategies.base.optimizers import parameters_of
+from lightning_dopt.strategies.base.step_hooks import StepHooks
+from lightning_dopt.strategies.replica.manual_gradients import ManualGradients, Witness
+from lightning_dopt.strategies.replica.rhythm import Rhythm
+from lightning_dopt.sync.two_levels import keeps_replicas_equal
+
+
+@dataclass
+class _Batch:
+    """What has happened since the end of the last ``training_step``."""
+
+    has_backward: bool = False
+    has_counted: bool = False
+    """Whether the counting optimizer has stepped."""
+    has_stepped: bool = False
+    """Whether any optimizer of the Trainer has."""
+    other: Optimizer | None = None
+    """An optimizer outside of the Trainer that has stepped weights of the plan."""
+
+
+class ManualSteps(StepHooks):
+    """Averages gradients after ``manual_backward``, and counts steps, however the module calls its optimizers.
+
+    Args:
+        driver: Has the engine. A new engine needs a new object.
+        rhythm: Outlasts the engine.
+        count: Runs the syncs that are due after a step.
+        averages_early: ``False`` averages gradients in ``step`` only, as a resumed run of 0.5.0 does.
+    """
+
+    driver: PlanDriver
+
+    def __init__(self, driver: PlanDriver, rhythm: Rhythm, count: Callable[[], None], averages_early: bool) -> None:
+        super().__init__(driver)
+        self.is_blocked = False
+        """Whether the module has asked for no exchange of gradients, as ``toggle_model(sync_grad=False)`` does."""
+        self._rhythm = rhythm
+        self._count = count
+        self._gradients: ManualGradients | None = None
+        if averages_early and driver.engine.half.can_average_early:
+            self._gradients = ManualGradients(driver, self._hooks)
+        self._ready: set[int] = set()
+        """The positions of the optimizers with gradients that are complete for their step."""
+        self._awaits_closure: set[int] = set()
+        self._batch = _Batch()
+        self._skipped: Witness | None = None
+        """The gradients that the last batch has left, if it was taken for a skipped step."""
+
+        self._planned = list(driver.engine.parameters.values())
+        self._frozen = [[p for p in parameters_of(each) if not p.requires_grad] for each in self.optimizers]
+        self._frozen_before: set[int] = set()
+        self._versions: list[int] | None = None
+        self._looks_for_updates = True
+        """Whether the module may update its weights by hand, since no optimizer has stepped yet."""
+        self._global_step = 0
+
+    def close(self) -> None:
+        """Remove all hooks."""
+        self._hooks.close()
+
+    # ------------------------------------------------------------------ backward passes
+
+    def before_backward(self) -> None:
+        """Begin a call of ``manual_backward``."""
+        self._batch.has_backward = True
+        self._ready.clear()
+        skipped, self._skipped = self._skipped, None
+        if skipped is not None and skipped.is_unchanged:
+            self._rhythm.accumulates()
+        if self._gradients is not None:
+            self._gradients.before_backward()
+
+    def after_backward(self) -> None:
+        """End that call, before any hook sees the gradients. Collective."""
+        if self._gradients is not None:
+            self._gradients.after_backward(self.is_blocked)
+
+    # ------------------------------------------------------------------ steps
+
+    @override
+    def sync_gradients(self, optimizer: Optimizer) -> None:
+        if not self.follows(optimizer):
+            return
+        position = self.driver.position(optimizer)
+        if position in self._ready:
+            return
+        self._ready.add(position)
+        if self._gradients is not None and self._gradients.take_mean(self.driver.group(position)):
+            self.driver.accept_mean(optimizer)
+        else:
+            self.driver.wrap(ignore, optimizer)()
+
+    def then_sync(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
+        """Return a closure after which the gradients of an optimizer are complete."""
+
+        def closure_and_sync() -> Any:
+            result = closure()
+            self.sync_gradients(optimizer)
+            return result
+
+        return closure_and_sync
+
+    @override
+    def _with_sync(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
+        self._awaits_closure.add(self.driver.position(optimizer))
+        return self.then_sync(closure, optimizer)
+
+    @override
+    def _before_update(self, optimizer: Optimizer) -> None:
+        if self.driver.position(optimizer) in self._awaits_closure:
+            # An optimizer such as SAM moves the weights before its closure.
+            self.driver.writes.before_update(ignore)
+        else:
+            self.sync_gradients(optimizer)
+
+    @override
+    def _end_update(self, optimizer: Optimizer) -> None:
+        position = self.driver.position(optimizer)
+        self._ready.discard(position)
+        self._awaits_closure.discard(position)
+
+    @override
+    def _after_update(self, optimizer: Optimizer) -> None:
+        driver = self.driver
+        position = driver.position(optimizer)
+        if self._gradients is not None:
+            self._gradients.stepped(driver.group(position))
+        driver.toggled.update(id(p) for p in self._frozen[position] if p.grad is not None)
+        driver.writes.stepped()
+        self._batch.has_stepped = True
+        if driver.is_clock(optimizer):
+            self._batch.has_counted = True
+            self._count()
+
+    @override
+    def _before_other_step(self, optimizer: Optimizer) -> None:
+        if not set(map(id, self._planned)).isdisjoint(map(id, parameters_of(optimizer))):
+            self._batch.other = optimizer
+
+    # ------------------------------------------------------------------ batches
+
+    def begin_batch(self) -> None:
+        """Begin a call of ``training_step``."""
+        self._global_step = self.driver.trainer.global_step
+        self._frozen_before = _frozen(self._planned)
+        self._versions = _versions(self._planned) if self._looks_for_updates else None
+
+    def end_batch(self) -> None:
+        """End that call. Count it as a step if the counting optimizer rests, or if the module has left a step out."""
+        self.driver.toggled |= _frozen(self._planned) - self._frozen_before
+        batch, self._batch = self._batch, _Batch()
+        self._looks_for_updates &= not batch.has_stepped
+        may_have_moved = self._looks_for_updates and batch.has_backward
+        has_moved = may_have_moved and self._versions != _versions(self._planned)
+        if batch.has_counted:
+            self._rhythm.stepped()
+        elif batch.has_stepped:
+            if self._rhythm.counts_others():
+                self._count()
+        elif batch.other is not None or has_moved:
+            self._count_own_update(batch.other)
+        else:
+            self._count_if_skipped(batch)
+            return
+        if self.driver.engine.within_machine:
+            # The rounds of a hosted run follow the Trainer's step, which counts only the calls of Lightning's wrapper.
+            self._advance_trainer()
+
+    def _count_own_update(self, optimizer: Optimizer | None) -> None:
+        """Count a change of the weights by hand, or by an optimizer that the Trainer does not have."""
+        plan = self.driver.engine.plan
+        if not (plan.pools or any(correction.directs for correction in plan.corrections)):
+            self.driver.writes.stepped()
+            self._count()
+        elif self._rhythm.counts_others():
+            update = "an update by hand" if optimizer is None else f"a further {type(optimizer).__name__}"
+            raise RefusalError(
+                f"{update} trains the weights, but this strategy replaces the step of the optimizers from "
+                'configure_optimizers; step one of these, or use strategy="slow_link"'
+            )
+
+    def _count_if_skipped(self, batch: _Batch) -> None:
+        """Take part in the exchange of a step that this replica has left out, and that others may have taken."""
+        driver = self.driver
+        engine = driver.engine
+        has_discarded = batch.has_backward and all(parameter.grad is None for parameter in self._planned)
+        is_skip = self._rhythm.is_skip(has_discarded)
+        decide_alike = engine.world.size == engine.plan.within or keeps_replicas_equal(engine.plan.between_replicas())
+        # A correction needs the gradients of each step.
+        if not is_skip or decide_alike or engine.corrections:
+            return
+        self._skipped = Witness.among(self._planned)
+        driver.writes.stepped()
+        self._count()
+        if driver.trainer.max_steps > 0 or _private.next_save(driver.trainer) < math.inf:
+            # Ranks would otherwise stop, or save, after different batches.
+            self._advance_trainer()
+
+    def _advance_trainer(self) -> None:
+        if self.driver.trainer.global_step == self._global_step:
+            _private.count_manual_step(self.driver.trainer)
+
+
+def _frozen(parameters: list[Tensor]) -> set[int]:
+    return {id(parameter) for parameter in parameters if not parameter.requires_grad}
+
+
+def _versions(parameters: list[Tensor]) -> list[int]:
+    return [parameter._version for parameter in parameters]

@@ -1,0 +1,97 @@
+"""Two nodes of two mock GPUs: synchronized batch normalization, and manual optimization with a loss scale."""
+
+import copy
+import os
+
+import pytest
+import torch
+from lightning.pytorch.plugins import MixedPrecision
+from torch import nn
+from torch.utils.data import DataLoader
+
+import lightning_dopt as dopt
+from tests.support import manual_modules
+from tests.support.device_tools import DEVICE, MARKS, device_ranks
+from tests.support.nodes import LastWeights, listening
+from tests.support.trainer_tools import Regressor, adam, flat
+
+pytestmark = MARKS
+STRATEGIES = {
+    "gossip": dopt.GossipStrategy,
+    "compressed_ddp": dopt.CompressedDDPStrategy,
+    "slow_link": lambda: dopt.SlowLinkStrategy(4),
+    "pooled": lambda: dopt.PooledStrategy(4),
+}
+
+
+@pytest.fixture(scope="module")
+def device():
+    yield from device_ranks(__name__)
+
+
+def on_two_nodes(place, name, **options):
+    devices = place.size // 2
+    node, local = divmod(place.rank, devices)
+    os.environ.update(NODE_RANK=str(node), LOCAL_RANK=str(local))
+    return place.trainer(STRATEGIES[name](), devices=devices, num_nodes=2, use_distributed_sampler=False, **options)
+
+
+class Normalized(Regressor):
+    def __init__(self):
+        super().__init__(lambda: nn.Sequential(nn.Linear(4, 8, bias=False), nn.BatchNorm1d(8), nn.Linear(8, 1)), adam)
+
+    def on_train_batch_end(self, *_):
+        copy.deepcopy(self.net)
+
+
+def with_batch_norm(place, name, is_synchronized):
+    # Each quarter of a batch has its own mean.
+    x = torch.randn(8, 16, 4, generator=torch.Generator().manual_seed(0)) + torch.arange(16).div(4).floor()[:, None]
+    batches = [(each, each.sum(1, keepdim=True).sin()) for each in x.chunk(place.size, 1)[place.rank]]
+    module = Normalized()
+    with listening() as lines:
+        made = on_two_nodes(place, name, max_epochs=1, sync_batchnorm=is_synchronized)
+        made.fit(module, DataLoader(batches, batch_size=None))
+    return flat(module, buffers=False), "\n".join(lines)
+
+
+@pytest.mark.parametrize("name", STRATEGIES)
+def test_synchronized_batch_norm_equals_one_device_with_the_batch_of_a_node(device, name):
+    (right, _), _ = device.run(with_batch_norm, 2, DEVICE, name, False)
+    (found, said), *_ = device.run(with_batch_norm, 4, DEVICE, name, True)
+    (apart, _), *_ = device.run(with_batch_norm, 4, DEVICE, name, False)
+    assert (found - right).norm() < 0.2 * (apart - right).norm()
+    assert said.count("batch normalization is synchronized among the 2 devices of each replica") == 1
+    assert "calls a collective" not in said
+
+
+def test_a_replica_of_one_device_normalizes_its_own_batch(device):
+    (right, _), _ = device.run(with_batch_norm, 2, DEVICE, "gossip", False)
+    (found, said), _ = device.run(with_batch_norm, 2, DEVICE, "gossip", True)
+    torch.testing.assert_close(found, right)
+    assert "each device is a replica of its own" in said
+
+
+def with_loss_scale(place, name, kind):
+    # The first steps overflow.
+    scaler = torch.amp.GradScaler(DEVICE, init_scale=2.0**17)
+    last = LastWeights()
+    module = manual_modules.PATTERNS[kind]()
+    made = on_two_nodes(
+        place, name, max_epochs=3, callbacks=[last], plugins=[MixedPrecision("16-mixed", DEVICE, scaler)]
+    )
+    data = manual_modules.own_data(place.rank)
+    made.fit(module, data)
+    return last.weights.cpu(), float(module.loss(data.dataset.tensors)), scaler.get_scale()
+
+
+@pytest.mark.parametrize("kind", ["Accumulating", "Gan"])
+@pytest.mark.parametrize("name", STRATEGIES)
+def test_manual_optimization_with_a_loss_scale_keeps_the_devices_of_a_node_equal(device, name, kind):
+    weights, losses, scales = zip(*device.run(with_loss_scale, 4, DEVICE, name, kind), strict=True)
+    start = manual_modules.PATTERNS[kind]()
+    before = sum(float(start.loss(manual_modules.own_data(rank).dataset.tensors)) for rank in range(4))
+    assert torch.equal(weights[0], weights[1])
+    assert torch.equal(weights[2], weights[3])
+    assert max(scales) < 2.0**17
+    assert sum(losses) < 0.95 * before
