@@ -55,7 +55,15 @@ def images(folder, number):
     return f"-c vision/finetune --model.name resnet10t --model.pretrained false {small}"
 
 
-@pytest.mark.parametrize("recipe", [pytest.param(chats, marks=pytest.mark.smoke), texts, images])
+def shards(folder, number):
+    options = images(folder, number)
+    from tests.support.image_folders import encoded_images, write_shard
+
+    write_shard(folder / "shards/train.tar", encoded_images(48))
+    return f"{options} --data.path shards --data.cache cache"
+
+
+@pytest.mark.parametrize("recipe", [pytest.param(chats, marks=pytest.mark.smoke), texts, images, shards])
 def test_two_machines_end_with_one_model(recipe, machines, capsys):  # noqa: F811
     model, started = tiny_lm.save_model(Path("model")), []
     for number, name in enumerate(MACHINES):

@@ -97,3 +97,8 @@ def test_odd_answers_are_named_if_most_are_so(answer: str, said: str, tmp_path: 
     odd, plain = ({"prompt": "Why?", "completion": text} for text in (answer, "So."))
     assert said in warnings_about([odd, odd, plain], tmp_path)[0]
     assert said not in warnings_about([odd, plain, plain], tmp_path)[0]
+
+
+def test_a_prompt_that_the_answer_asks_in_other_words_is_named(tmp_path: Path) -> None:
+    row = {"prompt": "**Why?**", "completion": [ASKED, ANSWER]}
+    assert "1 row(s) have a question after their prompt" in warnings_about([row], tmp_path)[0]

@@ -74,6 +74,7 @@ _AS_JSON = (
     "have an answer that is trained on as the JSON of messages; if that is not meant, write the prompt as messages, too"
 )
 _REPEATS = "have an answer that begins with its prompt; if the column has whole texts, pass only it in --data.columns"
+_ASKS_AGAIN = "have a question after their prompt; if the answers are whole chats, pass only their column in --data.columns"
 USUAL_IN_FEW = (_PRINTED, _AS_JSON, _REPEATS)
 """Doubts that count only if they concern most rows."""
 
@@ -242,6 +243,8 @@ class Columns:
             system = [message for message in prompt if message["role"] == "system" and not has_system]
             return system + _context(messages[:repeated]) + messages[repeated:]
         if messages and not is_text:
+            if prompt[-1]["role"] == "user" and messages[0]["role"] in ("user", "system"):
+                self.doubts[_ASKS_AGAIN] += 1
             return _context(prompt) + messages
         text = as_text(value, repr(column))
         question = prompt[-1]["content"].strip()
