@@ -55,6 +55,13 @@ class LastCheckpoint(ModelCheckpoint):
         self._step = 0
 
     @override
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Let a recipe refuse the checkpoint of another run before it is loaded."""
+        super().setup(trainer, pl_module, stage)
+        if stage == "fit" and isinstance(pl_module, WholeRun):
+            pl_module.resume.look_ahead(pl_module, os.path.join(str(self.dirpath), "last.ckpt"))
+
+    @override
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Correct the counters of a save at the end of a batch, with which Lightning's own strategies would repeat batches."""
         if "loops" not in checkpoint or isinstance(trainer.strategy, BaseStrategy):

@@ -234,6 +234,7 @@ class DoptCLI(LightningCLI):
         if resuming.checks_resume(model):
             model.command_options = resuming.command_options(self.config["fit"])
             model.allow_changes = self._allows_changes
+            model.resume.expected = self.config["fit"].ckpt_path
             model.resume.new_run = "use a different --name"
             if self.config["fit"].ckpt_path != "last":
                 model.resume.new_run += " without --ckpt_path"

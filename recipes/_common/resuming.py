@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch.optim.lr_scheduler import LambdaLR
 
 from lightning_dopt import export
@@ -21,6 +22,7 @@ from lightning_dopt.lowrank.convert import conversions
 from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.link import has_other_machines
 
+from .data_sharing import can_compare, gather
 from .errors import InputError
 
 _KEY = "lightning_dopt.recipe"
@@ -57,7 +59,8 @@ def another_run(trainer: Any, difference: str, *, can_continue: bool = False) ->
     """Return the error for a checkpoint of a run with this difference."""
     anew = trainer.lightning_module.resume.new_run
     folder = os.environ.get("DOPT_DIR")
-    if folder and Path(trainer.ckpt_path).is_relative_to(folder):
+    path = str(trainer.ckpt_path or trainer.lightning_module.resume.expected)
+    if folder and Path(path).is_relative_to(folder):
         anew = "use a different --name, and a new --dir on all machines"
     if not can_continue:
         onward = f"also pass the folder that `dopt export --merge` writes as {trainer.lightning_module.start_options}"
@@ -67,7 +70,7 @@ def another_run(trainer: Any, difference: str, *, can_continue: bool = False) ->
         onward = "set module.allow_changes = True"
     else:
         onward = "add --allow_changes"
-    path = str(trainer.ckpt_path).removeprefix(os.getcwd() + os.sep)
+    path = path.removeprefix(os.getcwd() + os.sep)
     return InputError(
         f"{path} comes from a run with {difference}: to start a new run, {anew}; to continue from its model, {onward}"
     )
@@ -94,9 +97,35 @@ class Resume:
         """The options that the run has had before, under a title with their last step."""
         self.new_run = "use a different --name or --trainer.callbacks.dirpath"
         """How to start a new run. ``dopt fit`` knows that more exactly."""
+        self.expected: str | None = None
+        """Under ``dopt fit``: the value of ``--ckpt_path``, and then the checkpoint that it means."""
         self._groups: list[list[dict[str, Any]]] = []
 
-    def load(self, module: Any, checkpoint: Mapping[str, Any]) -> None:
+    def look_ahead(self, module: Any, last: str) -> None:
+        """Do the comparisons of :meth:`load` before the strategy reads the checkpoint, which a sharded one could not. Collective.
+
+        Args:
+            module: Of this fit.
+            last: The checkpoint that ``last`` means.
+        """
+        trainer = module.trainer
+        # A launcher may choose another checkpoint.
+        if (
+            self.expected is None
+            or os.environ.get("DOPT_DIR")
+            or has_other_machines(trainer)
+            or not can_compare(trainer)
+        ):
+            return
+        if self.expected == "last":
+            self.expected = last
+        found = gather(trainer, _summary(self.expected) if trainer.is_global_zero else None)[0]
+        if found is not None:
+            self.load(
+                module, found, keeps_format=found["is_sharded"] == trainer.strategy.restore_checkpoint_after_setup
+            )
+
+    def load(self, module: Any, checkpoint: Mapping[str, Any], keeps_format: bool = True) -> None:
         """Compare the conversion to low rank, and the options that only the command line knows."""
         stored = checkpoint.get(_KEY, {})
         self.earlier = dict(stored.get("earlier", {}))
@@ -112,6 +141,8 @@ class Resume:
             now = {option: value for option, value in now.items() if not option.startswith(_STRATEGY)}
         options = [*now, *before]
         of_trainer = [option for option in options if option.startswith("--trainer.")]
+        if not keeps_format:
+            of_trainer = [option for option in of_trainer if option != _STRATEGY]
         compare(module.trainer, before, {option: now.get(option) for option in options}, of_trainer)
         if _STRATEGY in self.changes and "loops" in checkpoint:  # the loader may be of another kind
             checkpoint["loops"]["fit_loop"]["state_dict"].pop("combined_loader", None)
@@ -148,6 +179,23 @@ class Resume:
         self.earlier[f"until step {step}"] = ", ".join(f"{option} {old}" for option, (old, _) in changes.items())
         listed = "; ".join(f"{option} {new}, not {old}" for option, (old, new) in changes.items())
         rank_zero_warn(f"from step {step} on, the run continues with {listed}")
+
+
+def _summary(path: str) -> dict[str, Any] | None:
+    """Return the entries of a local checkpoint that :meth:`Resume.load` compares, without reading its tensors."""
+    is_sharded = os.path.isdir(path)
+    file = os.path.join(path, "meta.pt") if is_sharded else path
+    try:
+        checkpoint = torch.load(file, map_location="cpu", mmap=True, weights_only=True)
+    except Exception:  # it is missing, remote or damaged; the strategy deals with that, and `load` compares later
+        return None
+    about = checkpoint.get(export.KEY, {})
+    entries = {
+        _KEY: checkpoint.get(_KEY, {}),
+        export.KEY: {name: about[name] for name in ("card", "low_rank") if name in about},
+        "callbacks": {"LowRank": in_checkpoints.callback_state(checkpoint)},
+    }
+    return {**_plain(entries), "is_sharded": is_sharded}
 
 
 def _renew(optimizer: Any, groups: list[dict[str, Any]], schedulers: list[Any], changes: Collection[str]) -> None:

@@ -226,3 +226,18 @@ def test_a_run_on_shards_continues_under_another_strategy(first: str, second: st
     options = checkpoint[KEY]["card"]["options"]
     assert (options["--trainer.strategy"], options["until step 2"]) == (second, f"--trainer.strategy {first}")
     assert checkpoint["global_step"] == 4
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "said"),
+    [
+        ("sharded", "gossip", "sharded, not gossip"),
+        ("gossip", "sharded", "gossip, not sharded"),
+        ("sharded", f"sharded {LOW_RANK} 0.25", "LowRank"),
+    ],
+)
+def test_a_sharded_run_is_compared_before_it_is_loaded(first: str, second: str, said: str, capsys) -> None:
+    dopt(f"{IMAGES} --trainer.strategy {first}")
+    dopt(f"{IMAGES} --trainer.strategy {first} --trainer.max_steps 3")
+    line = refusal(f"{IMAGES} --allow_changes --trainer.strategy {second}", capsys)
+    assert all(part in line for part in (said, "--name", "dopt export", LAST))

@@ -74,7 +74,9 @@ _AS_JSON = (
     "have an answer that is trained on as the JSON of messages; if that is not meant, write the prompt as messages, too"
 )
 _REPEATS = "have an answer that begins with its prompt; if the column has whole texts, pass only it in --data.columns"
-_ASKS_AGAIN = "have a question after their prompt; if the answers are whole chats, pass only their column in --data.columns"
+_ASKS_AGAIN = (
+    "have a question after their prompt; if the answers are whole chats, pass only their column in --data.columns"
+)
 USUAL_IN_FEW = (_PRINTED, _AS_JSON, _REPEATS)
 """Doubts that count only if they concern most rows."""
 
