@@ -1,5 +1,6 @@
 """Two nodes of two mock GPUs: synchronized batch normalization, and manual optimization with a loss scale."""
 
+import contextlib
 import copy
 import os
 
@@ -16,11 +17,12 @@ from tests.support.nodes import LastWeights, listening
 from tests.support.trainer_tools import Regressor, adam, flat
 
 pytestmark = MARKS
+# Four bits would round the shares of two devices otherwise than the message of one.
 STRATEGIES = {
     "gossip": dopt.GossipStrategy,
     "compressed_ddp": dopt.CompressedDDPStrategy,
-    "slow_link": lambda: dopt.SlowLinkStrategy(4),
-    "pooled": lambda: dopt.PooledStrategy(4),
+    "slow_link": lambda: dopt.SlowLinkStrategy(4, codec="identity"),
+    "pooled": lambda: dopt.PooledStrategy(4, codec="identity"),
 }
 
 
@@ -60,7 +62,7 @@ def test_synchronized_batch_norm_equals_one_device_with_the_batch_of_a_node(devi
     (right, _), _ = device.run(with_batch_norm, 2, DEVICE, name, False)
     (found, said), *_ = device.run(with_batch_norm, 4, DEVICE, name, True)
     (apart, _), *_ = device.run(with_batch_norm, 4, DEVICE, name, False)
-    assert (found - right).norm() < 0.2 * (apart - right).norm()
+    assert (found - right).norm() < 0.05 * (apart - right).norm()
     assert said.count("batch normalization is synchronized among the 2 devices of each replica") == 1
     assert "calls a collective" not in said
 
@@ -72,14 +74,19 @@ def test_a_replica_of_one_device_normalizes_its_own_batch(device):
     assert "each device is a replica of its own" in said
 
 
+class OnlyScaling(MixedPrecision):
+    """The mock has no autocast."""
+
+    def autocast_context_manager(self):
+        return contextlib.nullcontext()
+
+
 def with_loss_scale(place, name, kind):
     # The first steps overflow.
-    scaler = torch.amp.GradScaler(DEVICE, init_scale=2.0**17)
+    scaler = torch.amp.GradScaler(DEVICE, init_scale=2.0**127)
     last = LastWeights()
     module = manual_modules.PATTERNS[kind]()
-    made = on_two_nodes(
-        place, name, max_epochs=3, callbacks=[last], plugins=[MixedPrecision("16-mixed", DEVICE, scaler)]
-    )
+    made = on_two_nodes(place, name, max_epochs=3, callbacks=[last], plugins=[OnlyScaling("16-mixed", DEVICE, scaler)])
     data = manual_modules.own_data(place.rank)
     made.fit(module, data)
     return last.weights.cpu(), float(module.loss(data.dataset.tensors)), scaler.get_scale()
@@ -93,5 +100,5 @@ def test_manual_optimization_with_a_loss_scale_keeps_the_devices_of_a_node_equal
     before = sum(float(start.loss(manual_modules.own_data(rank).dataset.tensors)) for rank in range(4))
     assert torch.equal(weights[0], weights[1])
     assert torch.equal(weights[2], weights[3])
-    assert max(scales) < 2.0**17
+    assert max(scales) < 2.0**127
     assert sum(losses) < 0.95 * before

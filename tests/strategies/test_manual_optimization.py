@@ -203,9 +203,9 @@ def test_weights_that_change_without_a_step_are_reported_soon_and_at_the_end():
 
 
 @slow
-@pytest.mark.parametrize("strategy", ["gossip", "compressed_ddp"])
-def test_ranks_that_must_be_equal_and_are_not_are_reported_soon_and_at_the_end(strategy):
-    said = on_ranks(lambda rank: fit(WithOwnNoise, strategy, 2, max_epochs=3).said, 4, timeout=200)[0]
+@pytest.mark.parametrize("make", [lambda: dopt.SlowLinkStrategy(4), dopt.CompressedDDPStrategy], ids=["node", "all"])
+def test_ranks_that_must_be_equal_and_are_not_are_reported_soon_and_at_the_end(make):
+    said = on_ranks(lambda rank: fit(WithOwnNoise, make(), 2, max_epochs=3).said, 4, timeout=200)[0]
     assert "step 16: ranks that must train one model have different weights" in said
     assert "training ends after step 36, and ranks that must train one model" in said
     assert said.count("have different weights") == 2

@@ -13,15 +13,12 @@ from lightning_dopt.lightning import StrategyRegistry
 from lightning_dopt.strategies.base.machines import Machines, crosses_by_gloo
 from lightning_dopt.strategies.base.replicas import Replicas
 from lightning_dopt.strategies.base.settle import Facts, Given, Stored, obstacle, settle
+from lightning_dopt.strategies.replica.settling import given_by
 from tests.releases import settled
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 released = cache(settled.plans)
 module = cache(settled.module)
-
-
-def given_by(strategy):
-    return strategy._given
 
 
 def facts(nodes=2, devices=2, clip=None):

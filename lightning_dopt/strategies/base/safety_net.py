@@ -147,7 +147,7 @@ def _apart(engine: Engine, ranks: World) -> Comm[Tensor]:
     parameters = list(engine.parameters.values())
     lines = Lines(parameters)
     sample = values(lines.take()).float().nan_to_num(0.0, 0.0, 0.0)
-    parts = sample.split(lines.lengths)
+    parts = torch.split(sample, lines.lengths)
     # The gradients of a softmax sum to zero, so a plain sum of its weights would show nothing.
     weights = torch.arange(max(lines.lengths), device=sample.device).float().square().sin()
     sums = torch.stack([(part * weights[: len(part)]).sum() for part in parts])

@@ -425,7 +425,7 @@ class PlannedStrategy(ReplicaStrategy):
     @override
     def _given_for(self, checkpoint: dict[str, Any]) -> Given:
         chosen = checkpoint.get(_KEY)
-        return self._given if chosen is None else Given(plan_of(chosen["method"], chosen["options"]))
+        return Given(self.plan) if chosen is None else Given(plan_of(chosen["method"], chosen["options"]))
 
     @override
     def load_checkpoint(self, checkpoint_path: Any, **kwargs: Any) -> dict[str, Any]:  # type: ignore[override]

@@ -23,6 +23,7 @@ from lightning_dopt.strategies.base.replicas import warn_of_other_plan
 from lightning_dopt.strategies.base.settle import Stored, has_method, obstacle
 from lightning_dopt.strategies.replica.own_weights import find_origins, with_own_weights
 from lightning_dopt.strategies.replica.rhythm import Rhythm
+from lightning_dopt.strategies.replica.settling import facts_of
 
 if TYPE_CHECKING:
     from lightning_dopt.strategies.replica.strategy import ReplicaStrategy
@@ -364,7 +365,7 @@ class ReplicaCheckpoints:
             reason = ""
             if not self._running:
                 reason = obstacle(
-                    strategy._given_for(own_checkpoint), strategy._facts_of_fit, Stored.of_engine(own["engine"])
+                    strategy._given_for(own_checkpoint), facts_of(strategy), Stored.of_engine(own["engine"])
                 )
             # Ranks with different options are refused later, and must get there together.
             reports = strategy.gather((reason, own_checkpoint["global_step"])).values()
@@ -387,7 +388,7 @@ class ReplicaCheckpoints:
         strategy = self.strategy
         stored = Stored.of_pointer(pointer)
         # The plan within a site depends on its number of devices.
-        if strategy._joins_hosted_runs or has_method(strategy._given_for(checkpoint), strategy._facts_of_fit, stored):
+        if strategy._joins_hosted_runs or has_method(strategy._given_for(checkpoint), facts_of(strategy), stored):
             return pointer.get("schedules")
         return None
 

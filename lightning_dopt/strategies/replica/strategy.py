@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property, partial
 from typing import Any, Literal
@@ -32,7 +31,6 @@ from lightning_dopt.lightning import (
     TrainerFn,
     TrainerStatus,
     _private,
-    rank_zero_info,
 )
 from lightning_dopt.plan import Plan, StateDtype, Sync
 from lightning_dopt.processes.stop_signal import StopSignal
@@ -43,26 +41,24 @@ from lightning_dopt.strategies.base.checks import (
     refuse_unequal_ranks,
     warn_of_averages,
 )
-from lightning_dopt.strategies.base.clipping import largest_norm
 from lightning_dopt.strategies.base.collectives import Collectives, StartMethod
 from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.driver import make_engine
 from lightning_dopt.strategies.base.gain import Gain
 from lightning_dopt.strategies.base.loop import TrainerLoop
-from lightning_dopt.strategies.base.machines import Machines
 from lightning_dopt.strategies.base.meter import check_step_seconds
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
-from lightning_dopt.strategies.base.replicas import Replicas, tell
-from lightning_dopt.strategies.base.settle import Facts, Given
+from lightning_dopt.strategies.base.replicas import Replicas
+from lightning_dopt.strategies.base.settle import Given
 from lightning_dopt.strategies.base.start import share_start
 from lightning_dopt.strategies.base.user_collectives import UserCollectives
 from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
+from lightning_dopt.strategies.replica import settling
 from lightning_dopt.strategies.replica.agreement import Agreement
 from lightning_dopt.strategies.replica.around_callbacks import AfterCallbacks, BeforeCallbacks, remove_callbacks
-from lightning_dopt.strategies.replica.batch_norm import BatchNormGroup, group_of_replica, unassigned_layers
+from lightning_dopt.strategies.replica.batch_norm import BatchNormGroup, within_replicas
 from lightning_dopt.strategies.replica.changes import Changes
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
-from lightning_dopt.strategies.replica.data_sizes import examples_of_ranks, tell_weights
 from lightning_dopt.strategies.replica.evaluation import Evaluation
 from lightning_dopt.strategies.replica.manual import ManualSteps
 from lightning_dopt.strategies.replica.options import check_ranks, check_tolerance, given_plan
@@ -70,8 +66,6 @@ from lightning_dopt.strategies.replica.pacer import Pacer, check_module, check_p
 from lightning_dopt.strategies.replica.places import Place
 from lightning_dopt.strategies.replica.rhythm import Rhythm
 from lightning_dopt.sync.pace import LocalSteps
-from lightning_dopt.sync.two_levels import keeps_replicas_equal
-from lightning_dopt.topology.data_weights import uncounted
 
 
 class ReplicaStrategy(Collectives):
@@ -273,8 +267,7 @@ class ReplicaStrategy(Collectives):
         super().set_world_ranks()
         # After a fit the plan must stay, because checkpoints that are saved later still name it.
         if self.engine is None:
-            announced = Machines(self.num_nodes, self.num_processes)
-            self.plan = self._replicas.settle(self._given, Facts(announced))
+            self.plan = settling.announced_plan(self)
         check_ranks(self)
 
     @cached_property
@@ -287,42 +280,9 @@ class ReplicaStrategy(Collectives):
         """Whether a step or a round may take place without some ranks."""
         return self.tolerant or self.patience is not None or self.leave_out > 0 or self.pace is not None
 
-    @property
-    def _given(self) -> Given:
-        """The user's plan, and what this run may fill in."""
-        given = self._replicas.given(self.plan)
-        if not self._takes_within or self.may_miss_ranks:
-            return Given(given.plan)
-        callbacks = () if self.lightning_module is None else self._trainer.callbacks
-        if any(getattr(callback, "needs_single_ranks", False) for callback in callbacks):
-            return replace(given, within=1)
-        return given
-
-    @property
-    def _facts_of_fit(self) -> Facts:
-        return Facts(self.machines, self.lightning_module, largest_norm(self._trainer))
-
     def _given_for(self, checkpoint: dict[str, Any]) -> Given:
         """Return the plan with which this strategy would continue a checkpoint."""
-        self._refuse_scattered_replicas(self._given)
-        return self._given
-
-    def _refuse_scattered_replicas(self, given: Given) -> None:
-        if given.follows_machines or 1 < given.plan.within < self.world_size:
-            self.machines.refuse_scattered(self._name_in_notices, ", or pass within=1 for a replica on each rank")
-
-    def _settle_plan(self) -> None:
-        """Fill in what the plan leaves to the Trainer, the machines, the data and the model. Collective."""
-        given = self._given
-        facts = self._facts_of_fit
-        stored = self._checkpoints.restored_plan
-        self._refuse_scattered_replicas(given)
-        if uncounted(given.plan) and stored is None:
-            facts = replace(facts, examples=examples_of_ranks(self._trainer))
-        self.plan = self._replicas.settle(given, facts, stored)
-        tell(self._name_in_notices, given, facts, self.plan)
-        if uncounted(given.plan) and not uncounted(self.plan):
-            tell_weights(given.plan, self.plan, is_resumed=stored is not None, is_rank_0=self.is_global_zero)
+        return settling.given_on_machines(self)
 
     @property
     def _name_in_notices(self) -> str:
@@ -369,7 +329,7 @@ class ReplicaStrategy(Collectives):
         if not self.restore_checkpoint_after_setup:
             # The loaded weights are freed before the engine allocates anchors and memories.
             _private.release_loaded_weights(trainer)
-        self._settle_plan()
+        self.plan = settling.plan_of_fit(self, self._checkpoints.restored_plan)
         if self._resumed:
             release_freed_memory()
         else:
@@ -395,27 +355,11 @@ class ReplicaStrategy(Collectives):
         self._evaluation = Evaluation(self, self.driver, self._agreement, self._checkpoints)
         self._handle_signals(self._agreement)
         trainer.callbacks.insert(0, BeforeCallbacks(self, gradients=not self.driver.idle))
-        self._join_batch_norm(module)
+        self._batch_norm = within_replicas(self)
+        if self._batch_norm is not None:
+            trainer.callbacks.insert(0, self._batch_norm)
         if self.evaluate != "local":
             warn_of_averages(self.plan, self.world_size, trainer.callbacks)
-
-    def _join_batch_norm(self, module: LightningModule) -> None:
-        """Let synchronized batch normalization act among the devices that have one model and fast links. Collective."""
-        layers = unassigned_layers(module)
-        if not layers or self.world_size == 1:
-            return
-        size = self.plan.within
-        is_one_model = keeps_replicas_equal(self.plan.between_replicas()) and not self.may_miss_ranks
-        if is_one_model and (self.machines.count == 1 or self._joins_hosted_runs):
-            size = self.world_size
-        among = (
-            f"the {size} devices of each replica" if size > 1 else "nothing, since each device is a replica of its own"
-        )
-        rank_zero_info(f"{self._name_in_notices}: batch normalization is synchronized among {among}")
-        if size < self.world_size:
-            assert self.world is not None
-            self._batch_norm = BatchNormGroup(layers, group_of_replica(size, self.timeout, self.world.site_backend))
-            self._trainer.callbacks.insert(0, self._batch_norm)
 
     def _options(self) -> str:
         """The options that must be equal on all ranks, as text."""
@@ -603,7 +547,7 @@ class ReplicaStrategy(Collectives):
 
     @override
     @contextmanager
-    def block_backward_sync(self) -> Iterator[None]:  # type: ignore[override]
+    def block_backward_sync(self) -> Iterator[None]:
         """Within the block, ``manual_backward`` leaves each rank its own gradients, as under DDP."""
         with nullcontext() if self._manual is None else patched(self._manual, is_blocked=True):
             yield

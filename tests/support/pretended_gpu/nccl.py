@@ -84,6 +84,11 @@ def _on_host(operation, device):
         twin._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, group._get_backend(device))
         replaced = {"process_group": twin.boxed(), "tag": 0}
         given = [replaced[name] if name in replaced else alias(arg) for name, arg in zip(names, args, strict=False)]
+        if strict and operation._opname == "_allgather_base_":
+            # NCCL takes an output of any shape, and gloo only rows like its input.
+            output = given[0]
+            given[:2] = [each.view(-1) for each in given[:2]]
+            originals[id(given[0])] = originals[id(output)]
 
         def run():
             try:
