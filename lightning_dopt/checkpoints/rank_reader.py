@@ -293,6 +293,7 @@ class RankReader:
             completion.take(main.state)
             sources.remove(references.MAIN)
         # Its memory is freed before other files are read.
+        main.released = bool(have)
         main.state = None
         wanted = {source for theirs in disks.gather(sources).values() for source in theirs}
         have |= self._source_files(main, tag, wanted - {references.MAIN}, lacking)

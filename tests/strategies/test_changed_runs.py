@@ -6,12 +6,18 @@ import pytest
 import torch
 from lightning.pytorch import Callback, seed_everything
 from lightning.pytorch.plugins.environments import LightningEnvironment
+from torch import nn
 
 import lightning_dopt as dopt
 from tests.support.nodes import listening, place
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 
 pytestmark = pytest.mark.slow
+
+
+def wide():
+    """Large enough for the files of ranks to refer to the main file."""
+    return nn.Sequential(nn.Linear(4, 4096), nn.Tanh(), nn.Linear(4096, 1))
 
 
 class Seen(Callback):
@@ -30,7 +36,7 @@ class Seen(Callback):
 def fit(rank, strategy, devices, steps, path=None, **options):
     place(rank, devices)
     seed_everything(0, verbose=False)
-    module = Regressor(optimizer=adam)
+    module = Regressor(wide, adam)
     seen = Seen()
     made = trainer(strategy, devices, num_nodes=4 // devices, max_steps=steps, callbacks=[seen], **options)
     with listening() as lines:
@@ -78,7 +84,7 @@ def test_the_schedules_of_another_method_do_not_reach_a_run_with_fewer_ranks(tmp
         engines = {}
         for name in ("gossip", "slow_link"):
             made = trainer("slow_link", max_steps=8)
-            made.fit(Regressor(optimizer=adam), regression(256), ckpt_path=tmp_path / f"{name}.ckpt")
+            made.fit(Regressor(wide, adam), regression(256), ckpt_path=tmp_path / f"{name}.ckpt")
             engines[name] = (made.strategy.engine.step, made.strategy.engine.first_edition)
         return engines
 
@@ -99,7 +105,7 @@ def test_clipping_does_not_keep_a_run_from_continuing_exactly_on_other_nodes(tmp
 
 def test_a_plain_loop_continues_with_another_method(tmp_path):
     def loop(name, steps):
-        module = Regressor(optimizer=adam)
+        module = Regressor(wide, adam)
         optimizer = module.configure_optimizers()
         batches = list(regression(64, seed=torch.distributed.get_rank()))
         with listening() as lines, dopt.attach(module.net, optimizer, name) as run:
