@@ -4,6 +4,7 @@ from lightning_dopt import _earlier
 from lightning_dopt.lowrank.cola_sltrain import CoLA, SLTrain
 from lightning_dopt.lowrank.convert import convert
 from lightning_dopt.lowrank.crnet import CRNet
+from lightning_dopt.lowrank.diagonal import Diagonal
 from lightning_dopt.lowrank.grass import Grass
 from lightning_dopt.lowrank.lora import LoRA, ReLoRA, restart, rewarm
 from lightning_dopt.lowrank.merging import merge
@@ -17,6 +18,7 @@ _earlier.extend()
 __all__ = [
     "CRNet",
     "CoLA",
+    "Diagonal",
     "Factored",
     "Grass",
     "LoRA",

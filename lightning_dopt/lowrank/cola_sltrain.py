@@ -88,7 +88,9 @@ class SLTrain(Method):
 
     def layer(self, linear: nn.Linear, rank: int, name: str, first: bool) -> nn.Module:
         """See :meth:`Method.layer`."""
-        return linear if first and self.first_dense else SparseLinear(linear, rank, self.density, self.alpha / rank)
+        if first and self.first_dense:
+            return linear
+        return SparseLinear(linear, rank, _support(linear, self.density), self.alpha / rank)
 
     def cost(self, linear: nn.Linear, rank: int, first: bool) -> int:
         """See :meth:`Method.cost`."""
@@ -105,10 +107,9 @@ class SparseLinear(Factors):
 
     support: Tensor
 
-    def __init__(self, linear: nn.Linear, rank: int, density: float, scale: float) -> None:
+    def __init__(self, linear: nn.Linear, rank: int, count: int, scale: float) -> None:
         super().__init__(linear, rank)
         self.scale = scale
-        count = _support(linear, density)
         self.values = nn.Parameter(linear.weight.new_empty(count))
         self.register_buffer("support", linear.weight.new_empty(count, dtype=torch.int64))
         self._draw_sparse()
@@ -137,7 +138,7 @@ class SparseLinear(Factors):
     @property
     def weight(self) -> Tensor:
         """``W``."""
-        weight = _weight(self.a, self.b, self.values, self.support, self.scale).to(self.a.dtype)
+        weight = whole_matrix(self.a, self.b, self.values, self.support, self.scale).to(self.a.dtype)
         return watched(weight.T if self.transposed else weight, self.a)
 
     def forward(self, x: Tensor) -> Tensor:
@@ -146,7 +147,8 @@ class SparseLinear(Factors):
         return y if self.bias is None else y + self.bias.to(y.dtype)
 
 
-def _weight(a: Tensor, b: Tensor, values: Tensor, support: Tensor, scale: float) -> Tensor:
+def whole_matrix(a: Tensor, b: Tensor, values: Tensor, support: Tensor, scale: float) -> Tensor:
+    """Return ``scale b a + S``."""
     weight = (b * scale) @ a
     weight.view(-1).index_add_(0, support, values.to(weight.dtype))
     return weight
@@ -159,7 +161,7 @@ class _SparsePlusLowRank(torch.autograd.Function):
     def forward(ctx: Any, x: Tensor, a: Tensor, b: Tensor, values: Tensor, support: Tensor, scale: float) -> Tensor:
         ctx.save_for_backward(x, a, b, values, support)
         ctx.scale = scale
-        return functional.linear(x, _weight(a, b, values, support, scale))
+        return functional.linear(x, whole_matrix(a, b, values, support, scale))
 
     @staticmethod
     @torch.autograd.function.once_differentiable
@@ -168,7 +170,7 @@ class _SparsePlusLowRank(torch.autograd.Function):
         kind = grad.dtype
         gx = None
         if ctx.needs_input_grad[0]:
-            gx = (grad @ _weight(a.to(kind), b.to(kind), values, support, ctx.scale)).to(x.dtype)
+            gx = (grad @ whole_matrix(a.to(kind), b.to(kind), values, support, ctx.scale)).to(x.dtype)
         whole = grad.flatten(0, -2).t() @ x.flatten(0, -2).to(kind)
         ga = ctx.scale * (b.to(kind).t() @ whole)
         gb = ctx.scale * (whole @ a.to(kind).t())

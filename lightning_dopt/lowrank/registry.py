@@ -8,6 +8,7 @@ from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank.cola_sltrain import CoLA, SLTrain
 from lightning_dopt.lowrank.crnet import CRNet
+from lightning_dopt.lowrank.diagonal import Diagonal
 from lightning_dopt.lowrank.grass import Grass
 from lightning_dopt.lowrank.lora import LoRA, ReLoRA
 from lightning_dopt.lowrank.method import Factored, Method
@@ -15,6 +16,7 @@ from lightning_dopt.lowrank.method import Factored, Method
 METHODS: dict[str, type[Method]] = {
     "crnet": CRNet,
     "factored": Factored,
+    "diagonal": Diagonal,
     "cola": CoLA,
     "sltrain": SLTrain,
     "lora": LoRA,

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lightning_dopt.lowrank import CoLA, CRNet, Factored, LoRA, SLTrain, convert
+from lightning_dopt.lowrank import CoLA, CRNet, Diagonal, Factored, LoRA, SLTrain, convert
 from lightning_dopt.lowrank.method import Factors
 from lightning_dopt.optim import GaLore
 
@@ -30,6 +30,7 @@ METHODS: dict[str, Any] = {
     "CR-Net, beta fixed": CRNet(learn_beta=False),
     "plain low rank": Factored(),
     "plain, first block dense": Factored(first_dense=True),
+    "diagonal": Diagonal(),
     "CoLA": CoLA(),
     "SLTrain": SLTrain(),
     "LoRA": LoRA(),
