@@ -132,7 +132,11 @@ class CrossBlock(nn.Module):
         super().__init__()
         self.chain = chain
         self.block, self.index, self.names, self.method = block, index, names, method
+        self.is_first = index == 0  # a compiler would make a graph for each index
         self.is_last, self.stored = index == count - 1, checkpoints(count, method.segment)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state | {"is_first": state["index"] == 0})  # type: ignore[no-untyped-call]
 
     def __getattr__(self, name: str) -> Any:
         try:
@@ -150,17 +154,17 @@ class CrossBlock(nn.Module):
         if self.method.recompute != "none" and self.training and torch.is_grad_enabled():
             return self._recomputed(args, kwargs)
         carried = None
-        if self.index:
+        if not self.is_first:
             inputs = [value for value in (*args, *kwargs.values()) if isinstance(value, Tensor)]
             carried = receive(self, inputs[0] if inputs else None, keep=True)
         frame = Frame(None if carried is None else carried.outputs)
         out = run(frame, self.block, *args, **kwargs)
         if torch.is_grad_enabled() and not torch.compiler.is_compiling():
-            offer_in_backward(self, frame, out)
+            offer_in_backward(self, carried, frame, out)
         return self._send(out, frame.outgoing)
 
     def _send(self, out: Any, outputs: Outputs, tape: Tape | None = None) -> Any:
-        send(self, out, None if self.is_last else Carried(self.chain, self.index, outputs, tape))
+        send(self, out, None if self.is_last else Carried(self, outputs, tape))
         return out
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -181,7 +185,7 @@ class CrossBlock(nn.Module):
             return out[0]
 
         carried = receive(self, hidden, keep=False) if self.index else None
-        follows = 0 if carried is None else carried.index + 1
+        follows = 0 if carried is None else carried.block.index + 1
         if mode != "checkpoint" and (
             follows != self.index or not set(carried.outputs if carried else ()) <= set(self.names)
         ):

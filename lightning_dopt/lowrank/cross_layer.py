@@ -104,10 +104,14 @@ def current(layer: Any, is_first: bool = False) -> Frame:
 
 
 class Carried:
-    """The outputs of block ``index`` of a chain for the next block, and the state of recomputation."""
+    """The outputs of a block for the next one, and the state of recomputation.
 
-    def __init__(self, chain: object, index: int, outputs: Outputs, tape: Any = None) -> None:
-        self.chain, self.index, self.outputs, self.tape = chain, index, outputs, tape
+    It has the block, since a compiler would make a graph for each value of its index.
+    """
+
+    def __init__(self, block: Any, outputs: Outputs, tape: Any = None) -> None:
+        self.block, self.outputs, self.tape = block, outputs, tape
+        self.chain = block.chain
 
 
 class Pass:
@@ -115,10 +119,30 @@ class Pass:
 
     def __init__(self, stack: nn.Module, outer: Pass | None) -> None:
         self.stack = stack
+        self.chains = [getattr(member, "chain", None) for member in stack.children()]
         self.outer = outer
         self.carried: Carried | None = None
         self.received: dict[nn.Module, Carried | None] = {}
         """What the latest block has got, in case it is called again."""
+        self.is_traced = torch.compiler.is_compiling()
+        self.compiled: Any = None
+        """The blocks that have run in graphs of their own, as nested pairs of the latest and those before it."""
+
+    @property
+    def is_in_compiled_block(self) -> bool:
+        """Whether a single block is being compiled. Blocks share a graph only if it does not depend on their identity."""
+        return torch.compiler.is_compiling() and not self.is_traced
+
+    def check_compiled(self) -> None:
+        """Refuse an order of blocks that only their identity could have told from the usual one."""
+        rest = self.compiled
+        while rest is not None and rest[1] is not None:
+            block, rest = rest
+            before = rest[0]
+            if before.chain is block.chain and 0 < block.index <= before.index:
+                raise RefusalError(
+                    f"CR-Net: block {block.index} ran again, and was compiled by itself; compile its part `block` instead"
+                )
 
 
 def open_passes_in(model: nn.Module, path: str) -> None:
@@ -146,20 +170,21 @@ def _close(*_: Any) -> None:
     inner = getattr(_thread, "open", None)
     if inner is not None:
         _thread.open = inner.outer
+        inner.check_compiled()
 
 
 def _pass_of(block: nn.Module) -> Pass | None:
     found: Pass | None = getattr(_thread, "open", None)
-    while found is not None and not _has(found.stack, block):
+    while found is not None and not _has(found, block):
         found = found.outer
     return found
 
 
-def _has(stack: nn.Module, block: nn.Module) -> bool:
-    """Return whether a block is a member of a stack, also within the wrappers of FSDP and of checkpointing."""
-    if any(member is block for member in stack.children()):
+def _has(running: Pass, block: Any) -> bool:
+    """Return whether a block is a member of a pass's stack, also within the wrappers of FSDP and of checkpointing."""
+    if block.chain is not None and any(chain is block.chain for chain in running.chains):
         return True
-    return any(module is block for module in stack.modules())
+    return any(module is block for module in running.stack.modules())
 
 
 def send(block: nn.Module, out: Any, carried: Carried | None) -> None:
@@ -167,7 +192,9 @@ def send(block: nn.Module, out: Any, carried: Carried | None) -> None:
     running = _pass_of(block)
     if running is not None:
         running.carried = carried
-        if block not in running.received:
+        if running.is_in_compiled_block:
+            running.compiled = block, running.compiled
+        elif block not in running.received:
             running.received = {}
     hidden = out[0] if isinstance(out, tuple | list) and out else out
     # A checkpoint around several blocks replays them from this tensor, after the pass has ended.
@@ -190,16 +217,19 @@ def receive(block: Any, hidden: Tensor | None, keep: bool) -> Carried | None:
     if carried is not None and not keep:
         delattr(hidden, _ATTRIBUTE)
     running = _pass_of(block)
+    if running is not None and running.is_in_compiled_block:
+        carried = running.carried
+        return carried if carried is not None and carried.chain is block.chain else None
     if running is not None:
         carried = running.received.get(block, running.carried)
         running.received = {block: carried}
-    if carried is not None and carried.chain is block.chain and carried.index < block.index:
+    if carried is not None and carried.chain is block.chain and carried.block.index < block.index:
         return carried
     if running is not None:
         return None
     reached: _Reached | None = getattr(_thread, "reached", None)
     if reached is not None and reached.block is block:
-        return None if reached.incoming is None else Carried(block.chain, block.index - 1, reached.incoming)
+        return reached.carried
     raise RuntimeError(
         f"CR-Net: block {block.index} lacks the outputs of the block before it; call the module that has the blocks, checkpoint "
         "with use_reentrant=False, or use method='factored'"
@@ -209,8 +239,9 @@ def receive(block: Any, hidden: Tensor | None, keep: bool) -> Carried | None:
 class _Reached:
     """What a replay of a block needs, or of a part of it."""
 
-    def __init__(self, block: Any, frame: Frame) -> None:
+    def __init__(self, block: Any, carried: Carried | None, frame: Frame) -> None:
         self.block = block
+        self.carried = carried
         self.incoming = frame.incoming
         self.obstacle = ""
         if frame.has_repeats:
@@ -219,9 +250,9 @@ class _Reached:
             self.obstacle = "reentrant checkpointing would cut the gradients between blocks; set use_reentrant=False"
 
 
-def offer_in_backward(block: nn.Module, frame: Frame, out: Any) -> None:
+def offer_in_backward(block: nn.Module, carried: Carried | None, frame: Frame, out: Any) -> None:
     """Let replays find the inputs of a frame, from when the backward pass reaches the block until it reaches the one before."""
-    waiting = [_Reached(block, frame)]
+    waiting = [_Reached(block, carried, frame)]
 
     def reach(_: Tensor) -> None:
         # The hook lives as long as the loss, and must not keep the outputs so long.
