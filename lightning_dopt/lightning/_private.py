@@ -242,6 +242,29 @@ def before_each_fit(call: Callable[[Any], None]) -> None:
 
 
 @functools.cache
+def note_checkpoints() -> None:
+    """Let :func:`checkpoint_to_load` answer in this process. ``Trainer.ckpt_path`` is set only after ``configure_model``."""
+    select = CheckpointConnector._select_ckpt_path
+
+    @functools.wraps(select)
+    def select_path(connector: Any, *args: Any, **kwargs: Any) -> Any:
+        connector.path_to_load = select(connector, *args, **kwargs)
+        return connector.path_to_load
+
+    CheckpointConnector._select_ckpt_path = select_path  # type: ignore[method-assign,assignment]
+
+
+def checkpoint_to_load(trainer: Any) -> Any:
+    """Return the path of the checkpoint that the present call of a Trainer loads, if any; see :func:`note_checkpoints`."""
+    return getattr(trainer._checkpoint_connector, "path_to_load", None)
+
+
+def is_started_by_fork_or_spawn(trainer: Any) -> bool:
+    """Whether the process that has called ``fit`` waits for this one, and then takes its weights."""
+    return any(kind.__name__ == "_MultiProcessingLauncher" for kind in type(trainer.strategy.launcher).__mro__)
+
+
+@functools.cache
 def before_results_of_workers(collect: Callable[[Any], Any], prepare: Callable[[Any, Any], None]) -> None:
     """After a forked or spawned fit, call ``prepare(trainer, collect(trainer of rank 0))`` before the weights are loaded.
 
