@@ -46,7 +46,7 @@ EXTENSIONS = {
     "lists of names": "__init__ strategies/__init__ _earlier/removed",
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
-CORE_CALLBACKS = {("callbacks", "low_rank"), ("callbacks", "low_rank_checks")}
+CORE_CALLBACKS = {("callbacks", f"low_rank{part}") for part in ("", "_checks", "_files", "_start")}
 _FAMILIES = "asynchronous bilevel elastic local_learning pipeline planned sequence_parallel sharded sites zeroth_order"
 FAMILIES = _FAMILIES.split()
 BETWEEN_FAMILIES = {

@@ -13,36 +13,37 @@ from torch.optim import Optimizer
 
 from lightning_dopt import lowrank
 from lightning_dopt._earlier.formats import migrated
-from lightning_dopt._utils.checks import check_float
-from lightning_dopt._utils.patch import patch
-from lightning_dopt.callbacks import low_rank_checks
+from lightning_dopt._utils.checks import check_flag, check_float, check_int
+from lightning_dopt._utils.patch import patch, patched
+from lightning_dopt.callbacks import low_rank_checks, low_rank_files, low_rank_start
 from lightning_dopt.checkpoints.format import EXPORT_KEY, FORMAT
 from lightning_dopt.comm import plain
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import (
     Callback,
     LightningModule,
-    ModelParallelStrategy,
     Trainer,
     _private,
     rank_zero_info,
     rank_zero_warn,
 )
-from lightning_dopt.lowrank import factor_rates, in_checkpoints, notes, report
-from lightning_dopt.lowrank.choice import DEFAULT_BLOCKS
-from lightning_dopt.lowrank.convert import Conversion, check_init, conversions, convert_as
+from lightning_dopt.lowrank import factor_rates, in_checkpoints, merged, report
+from lightning_dopt.lowrank.choice import DEFAULT_BLOCKS, Request
+from lightning_dopt.lowrank.convert import Conversion, apply, check_init, conversions, convert_as, prepare
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
 from lightning_dopt.lowrank.lost_writes import LostWrites
-from lightning_dopt.lowrank.matrices import joined
 from lightning_dopt.lowrank.method import Method
 from lightning_dopt.lowrank.ranks import Rank
 from lightning_dopt.lowrank.registry import as_data
+from lightning_dopt.lowrank.successors import Successors
 from lightning_dopt.strategies.base.whole import WholeModel
 from lightning_dopt.strategies.link import link_of, require_fixed_ranks
 from lightning_dopt.strategies.lockstep import check_lockstep
 from lightning_dopt.strategies.replica import ReplicaStrategy
 
 _MARK = "_low_rank"
+_DEFAULT_METHOD = "CRNET".lower()
+"""Not the object of a literal, so that its identity tells whether a method was given."""
 
 
 class LowRank(Callback):
@@ -50,8 +51,8 @@ class LowRank(Callback):
 
     .. code-block:: python
 
-        Trainer(callbacks=[LowRank(rank=64, factor_lr=0.25)])  # from scratch
-        Trainer(callbacks=[LowRank(rank=64, method="factored", init="svd")])  # from pretrained weights
+        Trainer(callbacks=[LowRank(rank=0.5, method="factored", init="svd")])  # from pretrained weights
+        Trainer(callbacks=[LowRank(rank=0.25, method="diagonal")])  # from scratch
 
     Works for fit, validate, test and predict, with resumed runs, and with every strategy that trains whole models. A
     module is converted only once. Checkpoints are ordinary ones, with the weights of the converted module; ``load`` loads
@@ -60,31 +61,40 @@ class LowRank(Callback):
 
     Args:
         rank: One rank for all layers, or a share of each layer's smaller side. :func:`lightning_dopt.lowrank.convert` has more.
-        method: ``"crnet"``, ``"factored"``, ``"cola"``, ``"sltrain"``, ``"lora"``, ``"relora"``, ``"grass"``, or a ``Method``.
+        method: ``"crnet"``, ``"factored"``, ``"diagonal"``, ``"cola"``, ``"sltrain"``, ``"lora"``, ``"relora"``, ``"grass"``,
+            or a ``Method``.
         blocks: The name of a list of blocks in the module, to convert only that. Without a list of the default name, all are.
         targets: Names of layers within a block, or patterns such as ``"self_attn.*_proj"``; ``None`` means all.
         budget: Instead of ``rank``: the number of parameters, or below 1 their share of those of the dense model.
         profile: How ``budget`` is spread: ``"uniform"``, or ``"middle"`` for larger ranks in the middle blocks.
-        init: ``"random"`` starts from scratch, and ``"svd"`` from the best approximation of each pretrained weight.
+        init: ``"random"`` starts from scratch, and ``"svd"`` from the factors that change each pretrained layer's output least.
         factor_lr: The learning rate of the factors, as a share of that of their group in the optimizer. Unless it is 1, they get
             groups of their own, after all others.
+        calibration_batches: The training batches of each rank on which ``init="svd"`` looks at the layers' outputs. With 0 it
+            approximates the weights alone, which loses much more.
+        merge: Whether the module has ordinary dense layers again after a fit, so that it can be saved and loaded without this
+            package. A further fit continues with the factors. ``None`` means yes for ``"diagonal"``, and no for other methods.
 
     Raises:
         ValueError: an argument that ``convert`` refuses; a module that was converted with other options before; ReLoRA with a plan
             that sends parameters, since restarts change weights that are not sent, or with shards or stages;
             Grass likewise, and with corrections, late or lost ranks, or differential privacy;
-            when training starts, an optimizer that was
-            created before the conversion.
+            ``merge`` with layers that equal no matrix, or with shards;
+            when training starts, an optimizer with state for the dense weights.
     """
 
     init: Literal["random", "svd"] = "random"  # also for pickles without them
     factor_lr = 1.0
+    calibration_batches = 16
+    merge: bool | None = None
+    _has_default_method = False
     _writes: LostWrites | None = None
+    _successors: Successors | None = None
 
     def __init__(
         self,
         rank: Rank = None,
-        method: Method | str = "crnet",
+        method: Method | str = _DEFAULT_METHOD,
         blocks: str = "model.layers",
         targets: list[str] | None = None,
         budget: int | float | None = None,
@@ -92,17 +102,31 @@ class LowRank(Callback):
         *,
         init: Literal["random", "svd"] = "random",
         factor_lr: float = 1.0,
+        calibration_batches: int = 16,
+        merge: bool | None = None,
     ) -> None:
         self.rank, self.method, self.blocks, self.targets = rank, lowrank.method(method), blocks, targets
         self.budget, self.profile = budget, profile
         check_init(self.method, init)
         self.init = init
         self.factor_lr = check_float("LowRank", "factor_lr", factor_lr, 0.0, open_low=True)
+        self.calibration_batches = check_int("LowRank", "calibration_batches", calibration_batches, 0)
+        self.merge = None if merge is None else check_flag("LowRank", "merge", merge)
+        if merge and not self.method.equals_matrix:
+            raise RefusalError(
+                f"LowRank(merge=True): a layer of {type(self.method).__name__} is no matrix; use method='diagonal'"
+            )
+        self._has_default_method = method is _DEFAULT_METHOD
         self._first_step: low_rank_checks.FirstStep | None = None
-        _private.before_results_of_workers(_conversions_of_worker, _convert_parent)
+        _extend_lightning()
         self._conversions: list[Conversion] = []
         self._restarted = 0
         self._measured_from: int | None = None
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        # A spawned process has not run the constructor.
+        _extend_lightning()
+        vars(self).update(state)
 
     def __repr__(self) -> str:
         # Each option that takes a codec quotes a wrong value in its refusal.
@@ -131,38 +155,87 @@ class LowRank(Callback):
             )
         if isinstance(self.method, lowrank.Grass) and stage == "fit":
             _check_grass(trainer)
-        # A spawned process has not run the constructor.
-        _private.before_results_of_workers(_conversions_of_worker, _convert_parent)
+        if self.merge and low_rank_checks.has_shards(trainer):
+            raise RefusalError(
+                f"LowRank(merge=True): no rank of a {type(trainer.strategy).__name__} has whole matrices; remove it, and let "
+                "`dopt export` merge a checkpoint"
+            )
         configure = pl_module.configure_model
 
         def configure_model() -> None:  # no functools.wraps: Lightning would unwrap it and call nothing
             undo()  # runs once; a module with a closure cannot be pickled
             configure()
-            is_dense = not hasattr(pl_module, _MARK)
-            layouts = low_rank_checks.layouts(pl_module)
-            self._convert(pl_module)
-            if is_dense and stage == "fit":
-                low_rank_checks.renew_averages(trainer, pl_module, layouts)
-            if _has_flat_shards(trainer):
+            was_merged = merged.is_merged(pl_module)
+            self._convert(trainer, pl_module, stage)
+            if was_merged and stage == "fit":
+                low_rank_checks.renew_averages(trainer, pl_module, {})
+            if low_rank_checks.has_flat_shards(trainer):
                 _prepare_for_shards(pl_module)
 
         undo = patch(pl_module, configure_model=configure_model)
-        _add_notes_to_checkpoints(trainer)
+        low_rank_files.adapt(trainer, _conversions_of)
         if stage == "fit":
             strategy = trainer.strategy
             patch(strategy, setup_optimizers=partial(self._setup_optimizers, strategy.setup_optimizers))
 
-    def _convert(self, module: nn.Module) -> None:
+    def _convert(self, trainer: Trainer, module: LightningModule, stage: str) -> None:
+        path = _private.checkpoint_to_load(trainer)
+        if merged.is_merged(module):
+            if stage != "fit" and path is None:
+                return
+            if not merged.unmerge(module):
+                delattr(module, _MARK)
         before = getattr(module, _MARK, None)
         if before is None:
-            weights = report.count(module.parameters())
-            options = (self.blocks, self.targets, self.rank, self.budget, self.profile)
-            lowrank.convert(module, self.method, *options, init=self.init)
-            setattr(module, _MARK, self._options())
-            rank_zero_info(report.summary(module, weights, conversions(module), self.method, self.init))
+            self._convert_dense(trainer, module, stage, path)
         elif not self._has_options(before):
             raise RefusalError(f"LowRank: the module was already converted, with {before}")
         self._conversions = conversions(module)
+
+    def _convert_dense(self, trainer: Trainer, module: LightningModule, stage: str, path: Any) -> None:
+        weights = report.count(module.parameters())
+        layouts = low_rank_checks.layouts(module)
+        self._successors = Successors(module)
+        request = Request(self.method, self.blocks, self.targets, self.rank, self.budget, self.profile)
+        chosen = prepare(module, request, self.init)
+        if path is not None and trainer.strategy.restore_checkpoint_after_setup:
+            # Such a strategy loads the weights too late for them to bring the layers of an earlier release.
+            chosen = low_rank_files.conversions_at(path, self._has_options) or chosen
+        convert = partial(apply, module, request, chosen, self.init)
+        approximates = self.init == "svd" and not self.method.keeps_weights and path is None
+        lines = []
+        if approximates and stage == "fit":
+            lines = low_rank_start.convert_on_data(trainer, chosen, convert, self.calibration_batches)
+        elif approximates:
+            report.warn_if_far(convert(), "Trainer.fit adapts the factors to training batches, which loses far less")
+        else:
+            convert()
+        self._successors.find(module)
+        setattr(module, _MARK, self._options())
+
+        line = report.summary(module, weights, conversions(module), self.method, self.init)
+        if self._has_default_method and stage == "fit" and path is None:
+            line += "; method='diagonal' learned better than this default in our runs"
+        for each in (line, *lines):
+            rank_zero_info(each)
+        if stage == "fit":
+            low_rank_checks.renew_averages(trainer, module, layouts)
+
+    @property
+    def _merges(self) -> bool:
+        # Programs for the earlier methods count on the low-rank layers after a fit.
+        return isinstance(self.method, lowrank.Diagonal) if self.merge is None else self.merge
+
+    def _merge(self, trainer: Trainer, module: LightningModule) -> None:
+        if not self._merges or merged.is_merged(module):
+            return
+        if not low_rank_checks.has_shards(trainer) and merged.is_whole(module):
+            merged.merge(module)
+            low_rank_files.adapt_to_merged(trainer)
+        elif self.merge:
+            rank_zero_warn(
+                "LowRank(merge=True): this rank has only a part of the model; `dopt export` merges a checkpoint"
+            )
 
     def _has_options(self, options: dict[str, Any]) -> bool:
         # Earlier releases have stored the name of the stack that they found.
@@ -172,11 +245,32 @@ class LowRank(Callback):
 
     def _setup_optimizers(self, setup: Callable[[Trainer], None], trainer: Trainer) -> None:
         LostWrites.active = self._writes = LostWrites()
-        with factor_rates.own_groups(report.factors_of(trainer.lightning_module), self.factor_lr):
+        module = trainer.lightning_module
+        configure = module.configure_optimizers
+        successors, self._successors = self._successors, None
+
+        def configure_optimizers() -> Any:
+            made = configure()
+            if successors is not None:
+                successors.put_into(made)
+            return made
+
+        with (
+            factor_rates.own_groups(report.factors_of(module), self.factor_lr),
+            patched(module, configure_optimizers=configure_optimizers),
+        ):
             setup(trainer)
+
+    def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Merge the factors. A process that waits for its workers does so itself, once it has their factors."""
+        LostWrites.active = None
+        if not _private.is_started_by_fork_or_spawn(trainer):
+            self._merge(trainer, pl_module)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Leave the strategy as it was."""
+        if stage != "fit" and _private.checkpoint_to_load(trainer) is not None:
+            self._merge(trainer, pl_module)
         vars(trainer.strategy).pop("setup_optimizers", None)
         low_rank_checks.warn_of_lost_writes(self._writes)
         LostWrites.active = self._writes = None
@@ -208,7 +302,8 @@ class LowRank(Callback):
         for optimizer in trainer.optimizers:
             if any(id(p) not in here for group in optimizer.param_groups for p in group["params"]):
                 raise RefusalError(
-                    f"LowRank: {type(optimizer).__name__} holds parameters that were replaced; create it in configure_optimizers"
+                    f"LowRank: {type(optimizer).__name__} holds parameters that were replaced; create it in configure_optimizers, "
+                    "or pass one without state"
                 )
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
@@ -245,7 +340,7 @@ class LowRank(Callback):
         if step % often == 0 and isinstance(self.method, lowrank.CRNet):
             layers = [m for m in pl_module.modules() if isinstance(m, CrossLinear)]
             betas = [coefficient(_whole(layer.beta.detach()), layer.epsilon).abs() for layer in layers]
-            if betas and not _has_flat_shards(trainer):
+            if betas and not low_rank_checks.has_flat_shards(trainer):
                 least, most = torch.cat(betas).aminmax()
                 pl_module.log_dict({"lowrank/min_beta": least, "lowrank/max_beta": most})
 
@@ -283,18 +378,24 @@ class LowRank(Callback):
         if _fits_without_callback(module):
             for name in {each["method"]["name"] for each in saved} & {"ReLoRA", "Grass"}:
                 raise RefusalError(f"the checkpoint was trained with {name}; add the callback LowRank to continue it")
+        merged.unmerge_checkpoint(checkpoint)
+        if saved:
+            merged.forget(module)
         convert_as(module, saved)
         state = in_checkpoints.callback_state(checkpoint)
         if state and not hasattr(module, _MARK):
             setattr(module, _MARK, state["options"])
 
     @staticmethod
-    def load(module: LightningModule | type[LightningModule], path: str | Path) -> LightningModule:
+    def load(
+        module: LightningModule | type[LightningModule], path: str | Path, *, weights_only: bool = True
+    ) -> LightningModule:
         """Convert a new module like that of a checkpoint, and load its weights.
 
         Args:
             module: A module created with the same arguments, or a class that saves its hyperparameters.
             path: A checkpoint of a Trainer with this callback.
+            weights_only: As in ``torch.load``. ``False`` also takes objects, which may run code; use it only for a file you trust.
 
         Returns:
             The module.
@@ -303,7 +404,7 @@ class LowRank(Callback):
             ValueError: the checkpoint has no state of this callback.
         """
         with plain.allowed():
-            checkpoint = torch.load(path, map_location="cpu", weights_only=True)
+            checkpoint = torch.load(path, map_location="cpu", weights_only=weights_only)
         if not in_checkpoints.conversions_in(checkpoint, checkpoint.get(EXPORT_KEY)):
             others = list(checkpoint.get("callbacks", {}))
             raise RefusalError(
@@ -320,34 +421,15 @@ class LowRank(Callback):
         return module
 
 
-def _has_flat_shards(trainer: Trainer) -> bool:
-    return any(kind.__name__ == "FSDPStrategy" for kind in type(trainer.strategy).__mro__)
+def _extend_lightning() -> None:
+    _private.note_checkpoints()
+    _private.before_results_of_workers(_conversions_of_worker, _convert_parent)
 
 
 def _prepare_for_shards(module: nn.Module) -> None:
     for layer in module.modules():
         if isinstance(layer, CrossLinear):
             layer.prepare_for_shards()
-
-
-def _add_notes_to_checkpoints(trainer: Trainer) -> None:
-    """A callback's own hook is not called with ``save_weights_only``, and a later one may replace the weights."""
-    strategy = trainer.strategy
-    if getattr(strategy.save_checkpoint, "func", None) is not _save_with_notes:
-        patch(strategy, save_checkpoint=partial(_save_with_notes, strategy, strategy.save_checkpoint))
-
-
-def _save_with_notes(
-    strategy: Any, save: Callable[..., None], checkpoint: dict[str, Any], *args: Any, **options: Any
-) -> None:
-    trainer = strategy.lightning_module.trainer
-    saved = _conversions_of(trainer)
-    if saved and "callbacks" not in checkpoint:
-        checkpoint[EXPORT_KEY] = {**checkpoint.get(EXPORT_KEY, {}), "low_rank": saved}
-    # Loaders of shards compare the names in their own ways.
-    if saved and not (isinstance(strategy, WholeModel | ModelParallelStrategy) or _has_flat_shards(trainer)):
-        checkpoint.get("state_dict", {})[joined(saved[0]["blocks"], notes.ADVICE)] = torch.zeros(0, dtype=torch.uint8)
-    save(checkpoint, *args, **options)
 
 
 def _conversions_of(trainer: Any) -> list[Conversion]:
@@ -365,12 +447,24 @@ def _convert_parent(trainer: Any, of_worker: tuple[list[Conversion], Any]) -> No
     # Layers that only the workers have created do not come back, with or without a conversion.
     if not saved or not {each["blocks"] for each in saved} <= dict(module.named_modules()).keys():
         return
+    merged.forget(module)
     convert_as(module, saved)
     setattr(module, _MARK, options)
-    _add_notes_to_checkpoints(trainer)
+    low_rank_files.adapt(trainer, _conversions_of)
     for callback in trainer.callbacks:
         if isinstance(callback, LowRank):
             callback._conversions = saved
+            _after_next_load(module, partial(callback._merge, trainer, module))
+
+
+def _after_next_load(module: nn.Module, call: Callable[[], None]) -> None:
+    def load_state_dict(*args: Any, **options: Any) -> Any:
+        undo()
+        result = module.load_state_dict(*args, **options)
+        call()
+        return result
+
+    undo = patch(module, load_state_dict=load_state_dict)
 
 
 def _fits_without_callback(module: LightningModule) -> bool:

@@ -8,13 +8,23 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from lightning_dopt.lightning import LightningModule, rank_zero_warn
+from lightning_dopt.lightning import LightningModule, ModelParallelStrategy, rank_zero_warn
 from lightning_dopt.lowrank.convert import conversions
 from lightning_dopt.lowrank.lost_writes import LostWrites
 from lightning_dopt.lowrank.report import count, factors_of
 
 _AVERAGES = {"WeightAveraging", "StochasticWeightAveraging"}
 Layout = tuple[tuple[str, int], ...]
+
+
+def has_flat_shards(trainer: Any) -> bool:
+    """Return whether a Trainer has Lightning's ``FSDPStrategy``."""
+    return any(kind.__name__ == "FSDPStrategy" for kind in type(trainer.strategy).__mro__)
+
+
+def has_shards(trainer: Any) -> bool:
+    """Return whether a Trainer divides each matrix between its ranks."""
+    return isinstance(trainer.strategy, ModelParallelStrategy) or has_flat_shards(trainer)
 
 
 def layouts(model: nn.Module) -> dict[str, Layout]:

@@ -18,7 +18,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import adapters, card, formats
 from lightning_dopt.export.mean_model import mean_checkpoint
 from lightning_dopt.export.run_losses import last_losses
-from lightning_dopt.lowrank import in_checkpoints
+from lightning_dopt.lowrank import in_checkpoints, merged
 from lightning_dopt.lowrank.notes import without_advice
 from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.sites.model import may_be_run, read_model
@@ -96,6 +96,7 @@ def export_checkpoint(
             # In earlier releases, Lightning's callback averaged a recipe's module before it had a network.
             warnings.warn(f"{checkpoint} has no averaged weights, so the last trained ones are exported", stacklevel=2)
             saved["state_dict"] = saved["current_model_state"]
+        merged.unmerge_checkpoint(saved)
         about = saved.get(formats.KEY) or {}
         if converted := in_checkpoints.conversions_in(saved, about):
             saved[formats.KEY] = {**about, "low_rank": converted}

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
 
@@ -20,9 +22,25 @@ def before_loading(module: nn.Module, hook: Callable[..., None]) -> RemovableHan
     return module._register_load_state_dict_pre_hook(hook, with_module=True)  # type: ignore[no-untyped-call]
 
 
+def remove_our_loading_hooks(module: nn.Module) -> None:
+    """Undo :func:`before_loading`. Its handles would not follow a copy of the module."""
+    hooks = module._load_state_dict_pre_hooks
+    for key, wrapped in list(hooks.items()):
+        hook = getattr(wrapped, "hook", wrapped)
+        if getattr(getattr(hook, "func", hook), "__module__", "").startswith(f"{__package__}."):
+            del hooks[key]
+
+
 def convolve(layer: Any, x: Tensor, kernel: Tensor) -> Tensor:
     """Apply another kernel with the stride, padding and dilation of a convolution."""
     return layer._conv_forward(x, kernel, None)
+
+
+def without_workers(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """Return a shallow copy of a loader, without the persistent workers that it may have started."""
+    shallow = copy.copy(loader)
+    shallow._iterator = None
+    return shallow
 
 
 def after_backward(call: Callable[[], None]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any, Literal
@@ -12,7 +12,8 @@ from torch import nn
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank import ranks, stacks, uses
-from lightning_dopt.lowrank.matrices import Matrix, joined, obstacles, with_computed_weight
+from lightning_dopt.lowrank.ends import ends
+from lightning_dopt.lowrank.matrices import Matrix, joined, matrices, obstacles, with_computed_weight
 from lightning_dopt.lowrank.method import RECORD, Method
 from lightning_dopt.lowrank.ranks import Rank, TargetLayer
 from lightning_dopt.lowrank.registry import as_data
@@ -64,16 +65,29 @@ class Roles:
     plain: set[str]
 
 
-def choose(model: nn.Module, request: Request) -> list[Conversion]:
-    """Return the conversions for a request.
+def choose(model: nn.Module, request: Request, spares: bool = True) -> list[Conversion]:
+    """Return the conversions for a request. They have no layers if none would become smaller.
+
+    Args:
+        model: The dense model.
+        request: The request.
+        spares: ``False`` also converts the ends of networks in lists, and layers that grow, as an earlier release has.
 
     Raises:
-        ValueError: it converts nothing, or names something that the model lacks.
+        ValueError: no layer can be converted, or the request names something that the model lacks.
     """
     found = _stacks(model, request.blocks)
     _check_targets(found, request)
+    has_named_layers = request.targets is not None or request.blocks not in ("*", DEFAULT_BLOCKS)
+    spared = set() if has_named_layers else ends(model, found)
     _leave_dense(model, found, request)
-    return with_ranks(model, [_roles(model, stack, request) for stack in found if stack.weights], request)
+    chosen = [_roles(model, stack, request) for stack in found if stack.weights]
+    return with_ranks(model, chosen, request, spared if spares else None)
+
+
+def ranks_of(chosen: Sequence[Conversion]) -> dict[str, int]:
+    """Return the rank of each layer by its path."""
+    return {joined(each["blocks"], name): rank for each in chosen for name, rank in each["layers"].items()}
 
 
 def _stacks(model: nn.Module, blocks: str) -> list[Stack]:
@@ -123,23 +137,23 @@ def _check_targets(found: Sequence[Stack], request: Request) -> None:
 def _leave_dense(model: nn.Module, found: Sequence[Stack], request: Request) -> None:
     """Take the layers out of the stacks that stay as they are."""
     reasons = obstacles(model)
-    example = "it has none between its first and its last"
+    example = "it has no linear layer or convolution between its first and its last"
+    if next(matrices(model), None) is None:
+        example = "it has no nn.Linear, no convolution and no stack of experts"
     if computed := next(with_computed_weight(model), None):
         example = f"{computed} computes its weight, as with weight_norm or pruning; remove that first"
     for block in (block for stack in found for block in stack.blocks):
         for name, matrix in list(block.items()):
             if not request.names(name):
                 del block[name]
-            elif reason := reasons.get(id(matrix.weight)) or _objection(model, name, matrix, request):
+            elif reason := reasons.get(id(matrix.weight)) or _objection(name, matrix, request):
                 example = f"{matrix.path} {reason}"
                 del block[name]
     if not any(stack.weights for stack in found):
         raise RefusalError(f"convert: no layer of {type(model).__name__} can be converted; {example}")
 
 
-def _objection(model: nn.Module, name: str, matrix: Matrix, request: Request) -> str:
-    if uses.is_written(model, matrix):
-        return "has a weight that the model changes in place"
+def _objection(name: str, matrix: Matrix, request: Request) -> str:
     if not (request.method.serves(matrix) or request.method.plain_elsewhere):
         return f"is no layer for {type(request.method).__name__}; use method='factored'"
     rank = ranks.for_name(request.rank, name)
@@ -179,8 +193,10 @@ def _chains(stack: Stack, served: list[stacks.Block]) -> tuple[list[range], list
     return [run for run, _ in chains], [{name: linked[k][name] for name in names} for run, names in chains for k in run]
 
 
-def with_ranks(model: nn.Module, chosen: Sequence[Roles], request: Request) -> list[Conversion]:
-    """Give the layers of some stacks their ranks."""
+def with_ranks(
+    model: nn.Module, chosen: Sequence[Roles], request: Request, spared: Collection[str] | None = None
+) -> list[Conversion]:
+    """Give the layers of some stacks their ranks. Unless ``spared`` is ``None``, those and the layers that grow stay dense."""
     method = request.method
     low: list[TargetLayer] = []
     depth = 0
@@ -191,30 +207,61 @@ def with_ranks(model: nn.Module, chosen: Sequence[Roles], request: Request) -> l
                 index = 0 if k in starts else max(k, 1)
                 low += [TargetLayer(each.path, name, index, depth, each.as_linear()) for name, each in block.items()]
                 depth += 1
+    plain = {path: Matrix.at(model, path) for roles in chosen for path in roles.plain}
+
+    def growth(layer: TargetLayer, rank: int) -> int:
+        if matrix := plain.get(layer.path):
+            return int(matrix.size_at(rank) - matrix.weight.numel())
+        before = sum(p.numel() for p in layer.linear.parameters())
+        return method.cost(layer.linear, rank, layer.block == 0) - before
+
+    def stays_dense(layer: TargetLayer, rank: int) -> bool:
+        if spared is None:
+            return False
+        # LoRA and Grass add to the weights. They save gradients and moments.
+        return layer.path in spared or (not method.keeps_weights and growth(layer, rank) >= 0)
+
     if request.budget is None:
         found = ranks.given(request.rank, low, depth)
+    elif low:
+        dense = sum(p.numel() for p in model.parameters())
+
+        def total(tried: Sequence[int]) -> int:
+            return dense + sum(growth(*each) for each in zip(low, tried, strict=True) if not stays_dense(*each))
+
+        found = ranks.affordable(request.budget, request.profile, low, depth, dense, total)
     else:
-        found = _affordable(model, {path for roles in chosen for path in roles.plain}, low, depth, request)
+        found = []
     rank_of = {layer.path: rank for layer, rank in zip(low, found, strict=True)}
+    left = {layer.path: layer for layer in low if stays_dense(layer, rank_of[layer.path])}
+    for roles in chosen:
+        if method.links_blocks:
+            _keep_chains_whole(roles, left, rank_of, growth)
+        roles.stack.blocks = [_without(block, left) for block in roles.stack.blocks]
     return [_as_data(roles, rank_of, method) for roles in chosen]
 
 
-def _affordable(model: nn.Module, plain: set[str], low: list[TargetLayer], depth: int, request: Request) -> list[int]:
-    if not low or request.budget is None:
-        return []
-    dense = sum(p.numel() for p in model.parameters())
-    of_plain = {layer.path: Matrix.at(model, layer.path) for layer in low if layer.path in plain}
+def _without(block: stacks.Block, paths: Collection[str]) -> stacks.Block:
+    return {name: matrix for name, matrix in block.items() if matrix.path not in paths}
 
-    def growth(layer: TargetLayer, rank: int) -> int:
-        if matrix := of_plain.get(layer.path):
-            return int(matrix.size_at(rank) - matrix.weight.numel())
-        before = sum(p.numel() for p in layer.linear.parameters())
-        return request.method.cost(layer.linear, rank, layer.block == 0) - before
 
-    def total(chosen: Sequence[int]) -> int:
-        return dense + sum(map(growth, low, chosen))
-
-    return ranks.affordable(request.budget, request.profile, low, depth, dense, total)
+def _keep_chains_whole(
+    roles: Roles, left: dict[str, TargetLayer], rank_of: dict[str, int], growth: Callable[[TargetLayer, int], int]
+) -> None:
+    """Let a layer stay dense in all blocks of a chain or in none. In the latter case its rank falls until it saves weights."""
+    blocks = roles.stack.blocks
+    for run in list(roles.runs):
+        names = [name for name, matrix in blocks[run.start].items() if matrix.path not in roles.plain]
+        for name in names:
+            paths = [blocks[k][name].path for k in run if blocks[k][name].path in rank_of]
+            if paths and all(path in left for path in paths):
+                del blocks[run.start][name]
+                continue
+            for layer in [left.pop(path) for path in paths if path in left]:
+                while rank_of[layer.path] > 1 and growth(layer, rank_of[layer.path]) >= 0:
+                    rank_of[layer.path] -= 1
+        if names and blocks[run.start].keys().isdisjoint(names):
+            roles.runs.remove(run)
 
 
 def _as_data(roles: Roles, rank_of: dict[str, int], method: Method) -> Conversion:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import warnings
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
 
@@ -14,8 +13,8 @@ from torch import nn
 
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lowrank import _private, notes, products, report
-from lightning_dopt.lowrank.choice import Conversion, Request, choose, choose_as_before
+from lightning_dopt.lowrank import _private, earlier_layers, notes, products, report
+from lightning_dopt.lowrank.choice import Conversion, Request, choose, choose_as_before, ranks_of
 from lightning_dopt.lowrank.cross_layer import FirstLinear, open_passes_in
 from lightning_dopt.lowrank.matrices import Matrix, is_conv1d, joined
 from lightning_dopt.lowrank.merging import make_dense
@@ -24,7 +23,7 @@ from lightning_dopt.lowrank.ranks import Rank, TargetLayer
 from lightning_dopt.lowrank.registry import from_data
 from lightning_dopt.lowrank.registry import method as named
 
-__all__ = ["Conversion", "check_init", "conversions", "convert", "convert_as"]
+__all__ = ["Conversion", "apply", "check_init", "conversions", "convert", "convert_as", "prepare"]
 
 
 def convert(
@@ -41,15 +40,15 @@ def convert(
     """Replace the matrices in the blocks of a model by low-rank layers, in place; call it before creating an optimizer.
 
     Linear layers get the method's layer. Convolutions, stacked experts and whatever else it cannot serve get plain factors.
-    Frozen and tied weights stay as they are, and so do matrices that are narrower than the rank.
+    Frozen and tied weights stay as they are. So do the first layer and the head of a network, and layers that would not shrink.
 
     The new layers start from scratch, unless ``init="svd"`` is given (LoRA and Grass keep the weights). Random numbers come from
     torch's generator of the device, as for any initialization. A model on the meta device stays there.
 
     Args:
         model: The model.
-        method: A :class:`Method`, or the name of one with its defaults: ``"crnet"``, ``"factored"``, ``"cola"``,
-            ``"sltrain"``, ``"lora"``, ``"relora"``, ``"grass"``.
+        method: A :class:`Method`, or the name of one with its defaults: ``"crnet"``, ``"factored"``,
+            ``"diagonal"``, ``"cola"``, ``"sltrain"``, ``"lora"``, ``"relora"``, ``"grass"``.
         blocks: Name of a ``ModuleList`` or ``Sequential``, to convert only that. ``"*"`` means all, and so does the default if the
             model has no list of that name.
         targets: Names of layers within a block, or patterns such as ``"self_attn.*_proj"``; ``None`` means all.
@@ -60,6 +59,7 @@ def convert(
         profile: Distribution of ``budget``: ``"uniform"``, or ``"middle"``: larger ranks in the middle blocks, smaller ones at
             both ends, which the CR-Net paper recommends (the exact shape is ours).
         init: ``"svd"`` starts each layer as the best approximation of its weight. It needs layers that equal a matrix.
+            A warning says if the error is large. The callback ``LowRank`` also looks at data, and keeps much more.
 
     Returns:
         The model.
@@ -68,17 +68,29 @@ def convert(
         ValueError: an argument out of range, or a model in which nothing can be converted; the message has the reason.
     """
     request = Request(named(method), blocks, targets, rank, budget, profile)
+    errors = apply(model, request, prepare(model, request, init), init)
+    report.warn_if_far(errors, "the callback LowRank fits the factors to training batches, which loses far less")
+    return model
+
+
+def prepare(model: nn.Module, request: Request, init: str) -> list[Conversion]:
+    """Choose the conversions for a request, and warn of what they would lose. Nothing is changed."""
     check_init(request.method, init)
     chosen = choose(model, request)
-    low = [Matrix.at(model, path) for path, each in _ranks(chosen).items() if each]
-    drops_weights = not request.method.keeps_weights
+    low = [Matrix.at(model, path) for path, rank in ranks_of(chosen).items() if rank]
     if init == "svd" and any(matrix.weight.is_meta for matrix in low):
         raise RefusalError("convert(init='svd'): the weights are on the meta device; load them first")
-    if drops_weights and init == "random":
+    if not low:
+        report.warn_that_nothing_is_saved()
+    if init == "random" and not request.method.keeps_weights:
         report.warn_if_trained(low)
+    return chosen
+
+
+def apply(model: nn.Module, request: Request, chosen: list[Conversion], init: str) -> list[float]:
+    """Make the conversions of :func:`prepare`. Return the relative error of each weight that an SVD has replaced."""
     _accept_earlier_weights(model, request, chosen)
-    _install(model, request.method, chosen, by_svd=drops_weights and init == "svd")
-    return model
+    return _install(model, request.method, chosen, by_svd=init == "svd" and not request.method.keeps_weights)
 
 
 def check_init(method: Method, init: str) -> None:
@@ -109,7 +121,7 @@ def convert_as(model: nn.Module, saved: Sequence[Conversion]) -> None:
         method = from_data(each["method"])
         try:
             listed = [each] if "layers" in each else choose_as_before(model, Request(**each | {"method": method}))
-            for path in _ranks(listed):
+            for path in ranks_of(listed):
                 Matrix.at(model, path)
         except AttributeError as error:
             raise RefusalError(f"the model lacks layers that the saved one has converted: {error}") from None
@@ -119,30 +131,31 @@ def convert_as(model: nn.Module, saved: Sequence[Conversion]) -> None:
             _install(model, method, listed)
 
 
-def _ranks(chosen: Sequence[Conversion]) -> dict[str, int]:
-    return {joined(each["blocks"], name): rank for each in chosen for name, rank in each["layers"].items()}
-
-
-def _install(model: nn.Module, method: Method, chosen: Sequence[Conversion], by_svd: bool = False) -> None:
-    ranks = _ranks(chosen)
+def _install(model: nn.Module, method: Method, chosen: Sequence[Conversion], by_svd: bool = False) -> list[float]:
+    """Replace the layers. With ``by_svd``, return the relative error of each new weight."""
+    ranks = ranks_of(chosen)
     matrices = {path: Matrix.at(model, path) for path in ranks}
     own = [layer for each in chosen for layer in _own_layers(model, each)]
-    method.install(model, own, [ranks[layer.path] for layer in own])
+    errors = []
+    if own:
+        method.install(model, own, [ranks[layer.path] for layer in own])
     for layer in own:
-        _finish(model, matrices.pop(layer.path), layer.linear, by_svd)
+        errors += _finish(model, matrices.pop(layer.path), layer.linear, by_svd)
     for path, matrix in matrices.items():
         if matrix.is_linear:
             linear = matrix.as_linear()
             replace_layer(model, path, FactoredLinear(linear, ranks[path]))
-            _finish(model, matrix, linear, by_svd)
+            errors += _finish(model, matrix, linear, by_svd)
             continue
         weight = matrix.weight
         factors = products.factor(matrix, ranks[path])
         if by_svd:
             factors.approximate(weight)
+            errors.append(report.relative_error(matrix.weight, weight))
     for each in chosen:
         _join_blocks(model, method, each)
     notes.add_to_save_pretrained(model, conversions)
+    return errors
 
 
 def _own_layers(model: nn.Module, conversion: Conversion) -> list[TargetLayer]:
@@ -161,19 +174,22 @@ def _own_layers(model: nn.Module, conversion: Conversion) -> list[TargetLayer]:
     return layers
 
 
-def _finish(model: nn.Module, matrix: Matrix, linear: nn.Linear, by_svd: bool) -> None:
-    """Give a new layer the start, the mode and the orientation of the one that it has replaced."""
+def _finish(model: nn.Module, matrix: Matrix, linear: nn.Linear, by_svd: bool) -> list[float]:
+    """Give a new layer the start, the mode and the orientation of the one that it has replaced. Return the error of an SVD."""
     new: Any = model.get_submodule(matrix.path)
     if new is linear:
         replace_layer(model, matrix.path, matrix.layer)
-        return
+        return []
     new.train(matrix.layer.training)
+    errors = []
     if by_svd:
         new.approximate(linear.weight)
+        errors.append(report.relative_error(new.weight, linear.weight))
     if is_conv1d(matrix.layer):
         new.transposed = True
         if isinstance(new, FirstLinear):
             new.weight = matrix.weight
+    return errors
 
 
 def _join_blocks(model: nn.Module, method: Method, conversion: Conversion) -> None:
@@ -193,56 +209,38 @@ def _join_blocks(model: nn.Module, method: Method, conversion: Conversion) -> No
 
 
 def _accept_earlier_weights(model: nn.Module, request: Request, chosen: list[Conversion]) -> None:
-    """If the same call gave other layers before 0.5.0, let the model take those when it loads weights that have them."""
-    earlier = []
-    for blocks in {request.blocks, *(each["blocks"] for each in chosen)}:
-        with suppress(RefusalError, AttributeError, IndexError):
-            earlier += choose_as_before(model, replace(request, blocks=blocks))
-    if earlier and earlier != chosen and not conversions(model):
-        _private.before_loading(model, partial(_follow_earlier_weights, chosen, earlier))
+    """If the same call gave other layers in an earlier release, let the model take those when it loads weights that have them."""
+    if conversions(model):
+        return
+    oldest = earlier_layers.before_0_5(model, request, chosen)
+    unspared = []
+    with suppress(RefusalError):  # a budget may be too small for those layers
+        unspared = choose(model, request, spares=False)
+    follow = partial(_follow_earlier_weights, chosen, oldest, unspared=unspared, has_budget=request.budget is not None)
+    _private.before_loading(model, follow)
 
 
 def _follow_earlier_weights(
-    chosen: list[Conversion], earlier: list[Conversion], model: nn.Module, state: dict[str, Any], prefix: str, *_: Any
+    chosen: list[Conversion],
+    oldest: list[Conversion],
+    model: nn.Module,
+    state: dict[str, Any],
+    prefix: str,
+    *_: Any,
+    unspared: Sequence[Conversion] = (),
+    has_budget: bool = False,
 ) -> None:
-    saved = {name.removeprefix(prefix): getattr(value, "shape", None) for name, value in state.items()}
-    saved = notes.without_advice(saved)
-    if _ranks(conversions(model)) != _ranks(chosen) or _has_layers(saved, chosen):
+    """Models that were pickled whole refer to this function."""
+    if not conversions(model) or ranks_of(conversions(model)) != ranks_of(chosen):
         return
-    for conversion in earlier:
-        if _has_layers(saved, [conversion]):
-            targets = list(dict.fromkeys(name.partition(".")[2] for name in conversion["layers"]))
-            make_dense(model)
-            convert_as(model, [conversion])
-            warnings.warn(
-                "these weights are from a release that converted other layers, and the model now has those; an optimizer "
-                f"that exists already lacks them, unless convert gets targets={targets}",
-                stacklevel=1,
-            )
-            return
-
-
-def _has_layers(saved: dict[str, Any], listed: Sequence[Conversion]) -> bool:
-    """Return whether the names and shapes of some weights show exactly these low-rank layers."""
-    found = {}
-    linked = set()
-    for name, shape in saved.items():
-        path = _without_wrappers(name)
-        if path.endswith(".a") and f"{name[:-1]}b" in saved:
-            found[path.removesuffix(".a").removesuffix(".weight_factors").removesuffix("_factors")] = shape[-2]
-            if f"{name[:-1]}beta" in saved:
-                linked.add(path.removesuffix(".a"))
-        for end in (".lora_A.default.weight", ".rows"):
-            if path.endswith(end):
-                found[path.removesuffix(end)] = shape[0]
-    plain = {_without_wrappers(joined(each["blocks"], name)) for each in listed for name in each["plain"]}
-    ranks = {_without_wrappers(path): rank for path, rank in _ranks(listed).items() if rank}
-    # Without any factors, only the wrapper of CR-Net's single dense block tells such weights from those of a dense model.
-    is_converted = bool(found) or any(
-        name.startswith(f"{each['blocks']}.0.block.") for each in listed for name in saved
-    )
-    return is_converted and found == ranks and linked.isdisjoint(plain)
-
-
-def _without_wrappers(path: str) -> str:
-    return ".".join(part for part in path.split(".") if part != "block")
+    saved = {name.removeprefix(prefix): getattr(value, "shape", None) for name, value in state.items()}
+    earlier = earlier_layers.that_fit(notes.without_advice(saved), chosen, oldest, list(unspared), has_budget)
+    if earlier:
+        targets = list(dict.fromkeys(name.partition(".")[2] or name for each in earlier for name in each["layers"]))
+        make_dense(model)
+        convert_as(model, earlier)
+        warnings.warn(
+            f"these weights are from a release that converted other layers, and the model now has those, {targets}; an "
+            "optimizer that exists already lacks them, so create it after loading",
+            stacklevel=1,
+        )

@@ -1,7 +1,6 @@
 """Notice writes into a ``weight`` that is computed from factors, and so forgets them.
 
-:mod:`~lightning_dopt.lowrank.uses` finds most writes before a conversion. It cannot see those of callbacks, or those through
-a variable. Version counters miss ``weight.data``, so the values are compared.
+Version counters miss ``weight.data``, so the values are compared.
 """
 
 from __future__ import annotations

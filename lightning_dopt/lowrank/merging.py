@@ -18,7 +18,7 @@ from lightning_dopt.lowrank.method import RECORD, FactoredLinear, Factors, repla
 
 
 def merge(model: nn.Module) -> nn.Module:
-    """Merge low-rank layers into the layers that they were, in place: LoRA, ReLoRA, Grass, plain low rank and SLTrain.
+    """Merge low-rank layers into the layers that they were, in place: for all methods but CR-Net and CoLA.
 
     The result computes the same up to rounding and has the module names of the model before ``convert``.
 
@@ -34,7 +34,9 @@ def merge(model: nn.Module) -> nn.Module:
     for path, module in model.named_modules():
         if isinstance(module, Factors) and not hasattr(type(module), "weight"):
             raise RefusalError(f"merge: {path} is a {type(module).__name__}, which is not equivalent to one matrix")
-    if not make_dense(model):
+    # A conversion may have found nothing to shrink.
+    is_converted = any(RECORD in vars(module) for module in model.modules())
+    if not (make_dense(model) or is_converted):
         raise RefusalError(f"merge: {type(model).__name__} has no low-rank layers")
     return model
 
@@ -44,8 +46,10 @@ def make_dense(model: nn.Module) -> bool:
     """Give a model its dense layers, and return whether it had others. One that equals no matrix only gets the right shape."""
     adapted = lora_layers(model)
     for path, layer in adapted.items():
+        base = layer.get_base_layer()
+        base.weight = nn.Parameter(base.weight.clone())  # the caller may keep the frozen one
         layer.merge()
-        replace_layer(model, path, layer.get_base_layer().requires_grad_())
+        replace_layer(model, path, base.requires_grad_())
     has_changed = bool(adapted)
     # Inner modules come first, since their paths lead through the wrappers of blocks.
     for path, module in reversed(list(model.named_modules())):
@@ -77,4 +81,4 @@ def _dense(module: Any) -> nn.Module:
             layer = nn.Linear(module.in_features, module.out_features)
     layer.weight = nn.Parameter(weight.contiguous())
     layer.bias = module.bias
-    return layer
+    return layer.train(module.training)

@@ -16,13 +16,18 @@ from lightning_dopt.lowrank import _private
 CONVERSIONS = "low_rank.json"
 WEIGHTS = "low_rank.safetensors"
 """Not the usual name, since neither ``transformers`` nor timm can use these weights."""
-ADVICE = "NOTE: these layers have low rank; load them with lightning_dopt.callbacks.LowRank.load(YourModule, path)"
+_NOTE = "NOTE: these layers have low rank;"
+ADVICE = (
+    f"{_NOTE} load them with lightning_dopt.callbacks.LowRank.load(YourModule, path), or with a Trainer that has the callback "
+    "of the fit. In a command, repeat --trainer.callbacks+=lightning_dopt.callbacks.LowRank and its options. For ordinary "
+    "weights, train with LowRank(method='diagonal') or LowRank(method='factored', merge=True), and save after the fit"
+)
 """An empty entry of a checkpoint's weights, below a converted stack. A dense model prints it as an unexpected key."""
 
 
 def without_advice(state: dict[str, Any]) -> dict[str, Any]:
-    """Return the weights of a checkpoint without the entry :data:`ADVICE`."""
-    return {name: value for name, value in state.items() if not name.endswith(ADVICE)}
+    """Return the weights of a checkpoint without the entry :data:`ADVICE`, in the words of any release."""
+    return {name: value for name, value in state.items() if _NOTE not in name}
 
 
 def accept_advice(stack: nn.Module) -> None:
@@ -31,7 +36,8 @@ def accept_advice(stack: nn.Module) -> None:
 
 
 def _drop_advice(stack: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
-    state.pop(prefix + ADVICE, None)
+    for name in [name for name in state if name.startswith(prefix + _NOTE)]:
+        del state[name]
 
 
 def write_conversions(converted: list[dict[str, Any]], folder: Path) -> None:

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from lightning_dopt.lowrank.choice import Conversion
 from lightning_dopt.lowrank.grass import GrassLinear
@@ -20,6 +20,8 @@ from lightning_dopt.lowrank.products import WeightFactors
 
 TRAINED = 1.3
 """The largest singular value of a matrix, against that of random entries of its size, from which on it looks trained."""
+FAR = 0.25
+"""The mean relative error of approximated weights from which on it is worth a warning."""
 _SAMPLE = 8
 _SIDE = 512
 
@@ -32,6 +34,31 @@ def warn_if_trained(dropped: Sequence[Matrix]) -> None:
         warnings.warn(
             "LowRank: the weights look pretrained, and this conversion discards them; keep them with method='lora', or "
             "approximate them with method='factored', init='svd'",
+            stacklevel=4,
+        )
+
+
+def warn_that_nothing_is_saved() -> None:
+    """Warn of a conversion without any low-rank layer."""
+    warnings.warn(
+        "LowRank: nothing is saved, since no layer between the first and the last would become smaller; lower the rank or "
+        "the budget, or name layers with targets=",
+        stacklevel=4,
+    )
+
+
+@torch.no_grad()
+def relative_error(approximation: Tensor, weight: Tensor) -> float:
+    """Return the norm of the difference, against that of the weight."""
+    size = float(weight.float().norm())
+    return float((approximation.float() - weight.float()).norm()) / size if size else 0.0
+
+
+def warn_if_far(errors: Sequence[float], advice: str) -> None:
+    """Warn if the plain SVD has changed the weights much."""
+    if errors and (mean := sum(errors) / len(errors)) > FAR:
+        warnings.warn(
+            f"LowRank: the SVD changes the weights by {mean:.0%} of their norm, which can ruin a pretrained model; {advice}",
             stacklevel=3,
         )
 

@@ -73,16 +73,17 @@ def _has_blocks(stack: Stack) -> bool:
     return bool(kinds) and (is_list or len(set(kinds)) < len(kinds))
 
 
-def _layout(block: Block) -> set[tuple[str, tuple[int, int]]]:
+def layout(block: Block) -> set[tuple[str, tuple[int, int]]]:
+    """Return the names and shapes of the matrices in a block."""
     return {(name, matrix.shape) for name, matrix in block.items()}
 
 
 def _has_equal_blocks(stack: Stack) -> bool:
-    return all(block and _layout(block) == _layout(stack.blocks[0]) for block in stack.blocks)
+    return all(block and layout(block) == layout(stack.blocks[0]) for block in stack.blocks)
 
 
 def _has_similar_neighbors(stack: Stack) -> bool:
-    return any(_layout(one) & _layout(other) for one, other in pairwise(stack.blocks))
+    return any(layout(one) & layout(other) for one, other in pairwise(stack.blocks))
 
 
 def outside(model: nn.Module, stacks: Sequence[Stack]) -> list[Stack]:
@@ -108,11 +109,11 @@ def chains(stack: Stack, linked: Sequence[Block]) -> Iterator[tuple[range, set[s
     kinds = [type(member) for member in stack.module.children()]
     first = 0
     while first < len(linked):
-        common = _layout(linked[first])
+        common = layout(linked[first])
         end = first + 1
         while end < len(linked) and kinds[end] is kinds[first]:
-            shared = common & _layout(linked[end])
-            if 2 * _size(shared) <= _size(_layout(linked[first])):
+            shared = common & layout(linked[end])
+            if 2 * _size(shared) <= _size(layout(linked[first])):
                 break
             common = shared
             end += 1
@@ -121,8 +122,8 @@ def chains(stack: Stack, linked: Sequence[Block]) -> Iterator[tuple[range, set[s
         first = end
 
 
-def _size(layout: set[tuple[str, tuple[int, int]]]) -> int:
-    return sum(outputs * inputs for _, (outputs, inputs) in layout)
+def _size(layers: set[tuple[str, tuple[int, int]]]) -> int:
+    return sum(outputs * inputs for _, (outputs, inputs) in layers)
 
 
 def is_one_of_many(block: nn.Module, name: str) -> bool:

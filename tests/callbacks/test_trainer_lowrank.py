@@ -103,7 +103,9 @@ def test_refusals_when_training_starts() -> None:
         with pytest.raises(ValueError, match=r"^convert\(blocks='layers'\): ByteGPT has no such module"):
             fit(gpt(), LowRank(rank=6, blocks="layers"), steps=1)
         stale = gpt()
-        optimizer = torch.optim.SGD(stale.parameters(), lr=0.1)
+        optimizer = torch.optim.SGD(stale.parameters(), lr=0.1, momentum=0.9)
+        stale._loss(TEXT).backward()
+        optimizer.step()
         stale.configure_optimizers = lambda: optimizer  # type: ignore[method-assign]
         with pytest.raises(
             ValueError, match=r"^LowRank: SGD holds parameters that were replaced; create it in configure"

@@ -11,6 +11,8 @@ from torch.utils.data import DataLoader
 from benchmarks import tables
 from lightning_dopt import lowrank
 from lightning_dopt.callbacks import LowRank
+from lightning_dopt.lowrank.choice import Request, choose
+from lightning_dopt.lowrank.convert import apply
 from tests.lowrank.families import FAMILIES, RANK, converted_share, outputs, table
 from tests.lowrank.models import Task, dense, loss
 from tests.support.trainer_tools import trainer
@@ -61,7 +63,10 @@ def test_most_weights_are_converted_and_get_gradients_also_with_checkpointing(na
 @every_family
 def test_an_svd_of_full_rank_is_the_dense_model_and_merges_into_it(name):
     right = dense(name).eval()
-    model = lowrank.convert(copy.deepcopy(right), "factored", rank=1.0, init="svd")
+    # Such factors are larger than their matrices, so `convert` would leave those dense.
+    request = Request(lowrank.Factored(), rank=1.0)
+    model = copy.deepcopy(right)
+    assert apply(model, request, choose(model, request, spares=False), "svd")
     if name != "wav2vec2":  # torch cannot pickle its weight norm
         model = pickle.loads(pickle.dumps(model))
     torch.testing.assert_close(outputs(model, name), outputs(right, name), rtol=1e-3, atol=1e-4)
@@ -70,7 +75,7 @@ def test_an_svd_of_full_rank_is_the_dense_model_and_merges_into_it(name):
     assert [type(layer) for layer in model.modules()] == [type(layer) for layer in right.modules()]
 
 
-@pytest.mark.parametrize("method", ["sltrain", "lora", "grass"])
+@pytest.mark.parametrize("method", ["diagonal", "sltrain", "lora", "grass"])
 @pytest.mark.parametrize("name", ["GPT-2", "Mixtral", "BEiT", "PVT", "`nn.Transformer`"])
 def test_other_methods_equal_their_merged_model(name, method):
     if method == "lora":

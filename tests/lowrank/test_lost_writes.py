@@ -1,4 +1,4 @@
-"""A write into a product of factors has no effect, and the conversion cannot find every one in the code."""
+"""A write into a product of factors has no effect, so the callback warns of it."""
 
 import warnings
 

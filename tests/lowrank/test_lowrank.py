@@ -17,6 +17,8 @@ from torch.nn.functional import cross_entropy, linear
 from torch.utils.checkpoint import checkpoint
 
 from lightning_dopt.lowrank import CRNet, Factored, convert, predicted_error
+from lightning_dopt.lowrank.choice import Request, choose
+from lightning_dopt.lowrank.convert import convert_as
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
 from lightning_dopt.lowrank.recompute import checkpoints
 from recipes.llm import ByteGPT
@@ -93,7 +95,9 @@ def test_one_block_is_the_dense_model():
 
 def test_full_rank_without_the_chain_is_the_dense_model():
     dense = gpt()
-    model = crnet(rank=1.0, beta=0.0, epsilon=0.0)
+    model = gpt()
+    # Such factors are larger than their matrices, so `convert` would leave those dense.
+    convert_as(model, choose(model, Request(CRNet(beta=0.0, epsilon=0.0), "blocks", rank=1.0), spares=False))
     for k in (1, 2, 3):
         for low, name in zip(layers(model, k), NAMES, strict=True):
             weight = dense.blocks[k].get_submodule(name).weight.data
@@ -395,6 +399,48 @@ def test_compiles_without_a_break():
     cross_entropy(model(x).flatten(0, 1), x.flatten()).backward()
     right = gradients(model)
     assert apart(found, right) < 1e-12
+
+
+def compiled_by_block(model, wraps):
+    torch.compiler.reset()
+    graphs = []
+
+    def backend(graph, _):
+        graphs.append(graph)
+        return graph.forward
+
+    for k, block in enumerate(model.blocks):
+        if wraps:
+            model.blocks[k] = torch.compile(block, backend=backend)
+        else:
+            block.compile(backend=backend)
+    return graphs
+
+
+ONE_GRAPH = pytest.mark.skipif(torch.__version__ < "2.14", reason="older versions break the graph of a block")
+
+
+@pytest.mark.slow
+@ONE_GRAPH
+@pytest.mark.parametrize("wraps", [False, True])
+def test_blocks_that_are_compiled_one_by_one_share_their_graphs(wraps):
+    model = spread(crnet(12))
+    eager = copy.deepcopy(model)
+    graphs = compiled_by_block(model, wraps)
+    for each in (model, eager):
+        each._loss(TOKENS).backward()
+    assert 0 < len(graphs) <= 3  # the first, the last and all others
+    torch.testing.assert_close([p.grad for p in model.parameters()], [p.grad for p in eager.parameters()])
+
+
+@pytest.mark.slow
+@ONE_GRAPH
+def test_a_compiled_block_that_runs_again_is_refused():
+    model = crnet()
+    compiled_by_block(model, wraps=True)
+    model.blocks[1].register_forward_pre_hook(lambda block, args: (block.forward(*args), *args[1:]))
+    with pytest.raises(ValueError, match="block 1 ran again"):
+        model._loss(TOKENS)
 
 
 @pytest.mark.slow

@@ -65,7 +65,7 @@ def test_a_model_without_blocks_keeps_its_first_and_last_layer():
         lowrank.convert(nn.Sequential(nn.Linear(2, 2), nn.ReLU()), rank=2)
 
 
-def test_layers_that_are_read_equal_a_matrix_and_those_that_are_written_stay():
+def test_layers_that_are_read_equal_a_matrix_and_so_do_those_that_are_written():
     class Uses(nn.Module):
         def __init__(self, _):
             super().__init__()
@@ -78,12 +78,12 @@ def test_layers_that_are_read_equal_a_matrix_and_those_that_are_written_stay():
             return self.called(x) @ self.read.weight
 
     block = crnet(block=Uses).blocks[1].block
-    assert [type(layer).__name__ for layer in block.children()] == ["CrossLinear", "FactoredLinear", *3 * ["Linear"]]
+    assert [type(layer).__name__ for layer in block.children()] == ["CrossLinear", *4 * ["FactoredLinear"]]
     with pytest.raises(AttributeError, match="use method='factored'"):
         _ = block.called.weight
 
 
-@pytest.mark.parametrize("method", ["crnet", "factored", "cola", "sltrain", "grass"])
+@pytest.mark.parametrize("method", ["crnet", "factored", "diagonal", "cola", "sltrain", "grass"])
 def test_a_start_at_zero_stays_and_a_late_initialization_reaches_all(method):
     model = Net()
     for block in model.blocks:
@@ -245,7 +245,7 @@ def test_the_line_and_the_check_of_the_first_step():
         fit(module, LowRank(3))
     info.assert_called_once_with(
         "LowRank: 3,329 weights are now 1,751; 6 CRNet layers start from scratch; the largest part left dense is "
-        "net.blocks.*.mlp.* (768)"
+        "net.blocks.*.mlp.* (768); method='diagonal' learned better than this default in our runs"
     )
     text = " ".join(str(each.message) for each in said)
     assert "6 of 12 factors are in no optimizer" in text

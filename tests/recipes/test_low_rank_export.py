@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import timm
 import torch
 from lightning_dopt.recipes.llm import ByteGPT
 from lightning_dopt.recipes.llm.classify import LabeledTexts, TextClassifier
-from lightning_dopt.recipes.llm.finetune import CausalLM
+from lightning_dopt.recipes.llm.finetune import CausalLM, TextData
 from lightning_dopt.recipes.vision.finetune import Finetune
 from lightning_dopt.recipes.vision.pictures import PictureFolder
 from packaging.version import Version
@@ -116,6 +117,28 @@ def test_classifiers_of_text(method: str, capsys) -> None:
         assert_close(other.model.eval()(ids).logits, expected)
     chat(["out", "--prompt", "3"])
     assert f"{module.label_names[0]} 0." in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("recipe", ["llm", "classify", "vision"])
+def test_the_recipes_shrink_a_model_on_their_data(recipe: str) -> None:
+    if recipe == "llm":
+        module, data = CausalLM("llama", samples=0), TextData("chats.jsonl")
+    elif recipe == "classify":
+        save_rows("rows.jsonl", WORDS)
+        module, data = TextClassifier(save_bert()), LabeledTexts("rows.jsonl")
+    else:
+        for color in ("red", "blue"):
+            for k in range(4):
+                save(Path(f"photos/{color}/{k}.png"), Image.new("RGB", (32 + k, 32), color))
+        module, data = tiny("resnet10t"), PictureFolder()
+    with (
+        mock.patch("lightning_dopt.callbacks.low_rank.rank_zero_info") as info,
+        mock.patch("lightning_dopt.callbacks.low_rank_start.rank_zero_warn") as warn,
+    ):
+        trainer("auto", 1, max_steps=1, callbacks=[LowRank(2, "factored", init="svd", merge=True)]).fit(module, data)
+    assert "on which the loss goes from" in info.call_args.args[0]
+    warn.assert_not_called()
+    assert_close(exported(module).state_dict(), module.model.state_dict())
 
 
 def gpt() -> ByteGPT:

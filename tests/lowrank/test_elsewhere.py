@@ -1,0 +1,73 @@
+"""The start from data and the merge at the end, on the mock GPU and in a hosted run."""
+
+import pytest
+import torch
+from torch.testing import assert_close
+
+from lightning_dopt import lowrank
+from lightning_dopt.callbacks import LowRank
+from lightning_dopt.export import export_checkpoint
+from tests.lowrank.models import Net, Teacher, narrow_data, shrinking
+from tests.support.device_tools import DEVICE, MARKS, device_ranks
+from tests.support.hosted_scripts import hosted
+from tests.support.trainer_tools import Regressor, adam, regression
+
+pytestmark = pytest.mark.slow
+X = torch.arange(12.0).sin().view(3, 4)
+
+
+@pytest.fixture(scope="module")
+def ranks():
+    yield from device_ranks(__name__)
+
+
+class OnDevice(Teacher):
+    def training_step(self, batch, batch_idx):
+        assert batch[0].device.type == self.device.type == DEVICE
+        return super().training_step(batch, batch_idx)
+
+
+def shrunk_on_device(place, method):
+    module = OnDevice()
+    place.trainer("gossip", max_steps=2, callbacks=[shrinking(method)]).fit(module, narrow_data())
+    return module.error()
+
+
+def device_test(test):
+    for mark in MARKS:
+        test = mark(test)
+    return test
+
+
+@device_test
+@pytest.mark.parametrize("method", ["factored", "diagonal"])
+def test_the_data_run_on_the_device(ranks, method):
+    assert max(ranks.run(shrunk_on_device, 2, DEVICE, method)) < 1e-4
+
+
+def shrunk(machine):
+    module = Teacher()
+    machine.trainer([shrinking()], max_steps=24).fit(module, narrow_data(batches=8 + machine.number))
+    return module.error()
+
+
+def test_hosted_machines_keep_what_the_model_knows(tmp_path):
+    for outcome in hosted(shrunk, tmp_path):
+        assert outcome.result < 1e-4
+        assert "the loss goes from" in outcome.said
+
+
+def with_a_diagonal(machine):
+    torch.manual_seed(machine.number)
+    module = Regressor(Net, adam)
+    made = machine.trainer([LowRank(3, "diagonal")], max_steps=24)
+    made.fit(module, regression(64))
+    made.save_checkpoint("after.ckpt")
+    return Regressor.load_from_checkpoint("after.ckpt", net=Net).net(X).detach()
+
+
+def test_hosted_machines_with_different_seeds_share_one_diagonal(tmp_path):
+    first, second = (outcome.result for outcome in hosted(with_a_diagonal, tmp_path))
+    assert_close(first, second)
+    export_checkpoint(tmp_path / "objects", tmp_path / "out")
+    assert_close(lowrank.load(tmp_path / "out", Regressor(Net)).net(X), first)
