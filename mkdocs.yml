@@ -282,7 +282,7 @@ nav:
       - Codecs: reference/codecs.md
       - Topologies: reference/topologies.md
       - Corrections: reference/corrections.md
-      - Ranks and CR-Net: reference/lowrank.md
+      - Ranks, starts and CR-Net: reference/lowrank.md
       - Engines without Lightning: reference/engines.md
       - Refused combinations: reference/refusals.md
       - What the package guesses: reference/guesses.md

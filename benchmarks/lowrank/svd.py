@@ -22,7 +22,7 @@ from lightning_dopt import export
 from lightning_dopt.callbacks import LowRank
 
 NAME, STEPS, RATE = "resnet18.a1_in1k", 100, 2e-3
-STARTS: dict[str, Any] = {"dense": None, 'rank 64, `init="svd"`': "svd", "rank 64, from scratch": "random"}
+STARTS: dict[str, Any] = {"dense": None, "rank 64, plain SVD": "svd", "rank 64, from scratch": "random"}
 WITH_TIMM_ALONE = """
 import sys, timm, torch
 model = timm.create_model("local-dir:model", pretrained=True).eval().requires_grad_(False)
@@ -64,7 +64,7 @@ def measure(init: Any, arrays: Any, folder: Path) -> list[str]:
     module = Classifier()
     callbacks: list[L.Callback] = [L.pytorch.callbacks.ModelCheckpoint(folder, "last", every_n_train_steps=STEPS)]
     if init is not None:
-        callbacks.append(LowRank(64, "factored", init=init))
+        callbacks.append(LowRank(64, "factored", init=init, calibration_batches=0))
     quiet: dict[str, Any] = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     trainer = L.Trainer(
         accelerator="cpu", devices=2, strategy="gossip_notebook", max_steps=STEPS, callbacks=callbacks, **quiet

@@ -1,19 +1,15 @@
-"""``python -m benchmarks.lowrank.worth TEXT``: what low rank is worth against a narrow dense model of as many weights.
+"""``python -m benchmarks.lowrank.worth``: the costs of low-rank models, and of a narrow dense model of as many weights.
 
-Costs are counted at the 1B shape of CR-Net's paper, on tensors without contents. Losses are those of a small model on a text file.
-Each model gets the same search: the first seed chooses the learning rate, and whether the blocks get all or a quarter of it.
+They are counted at the 1B shape of CR-Net's paper, on tensors without contents.
 """
 
 from __future__ import annotations
 
 import json
-import statistics
-import sys
 import weakref
 from argparse import Namespace
 from dataclasses import asdict
 from functools import partial
-from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -23,17 +19,13 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 
 from benchmarks import tables
-from benchmarks.support.search import best_rate
 from lightning_dopt._utils.patch import patched
 from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.lowrank import CRNet, recompute
 from recipes.papers.llm import low_rank
 
-MODELS = {"dense": 6e-3, "dense, narrow": 12e-3, "CR-Net": 6e-3, "CoLA": 24e-3}
-"""Each with the rate at which its search begins."""
+MODELS = ("dense", "dense, narrow", "diagonal", "CR-Net", "CoLA")
 LARGE = Namespace(vocabulary=32_000, layers=24, heads=32, width=2048, hidden=5461, context=256, batch=64, rank=448)
-SMALL = {"layers": 6, "heads": 4, "width": 64, "hidden": 172, "context": 64, "batch": 8, "rank": 0.25}
-TRAINING = {"steps": 600, "warmup": 60, "val_batches": 48, "device": "cpu"}
 
 
 class _Peak(TorchDispatchMode):
@@ -85,35 +77,11 @@ def costs(name: str) -> list[str]:
     ]
 
 
-def loss(name: str, text: tuple[Tensor, Tensor]) -> str:
-    """Return the loss of the small model over three seeds, with the rate and the share that a fourth has chosen."""
-
-    def train(seed: int, share: float, rate: float) -> float:
-        args = Namespace(**SMALL, **TRAINING, factor_lr=share)
-        return low_rank.train(low_rank.METHODS[name], rate, args, seed, text, args.steps)["loss"]
-
-    found = {
-        share: best_rate(partial(train, 0, share), MODELS[name] / (1 if share < 1 else 2)) for share in (1.0, 0.25)
-    }
-    share = min(found, key=lambda share: found[share][1])
-    rate, _ = found[share]
-    losses = [train(seed, share, rate) for seed in (1, 2, 3)]
-    return f"{statistics.mean(losses):.3f} ± {statistics.stdev(losses):.3f} ({rate:g}, {share:g})"
-
-
 def main() -> None:
-    torch.set_num_threads(1)
-    text = torch.frombuffer(bytearray(Path(sys.argv[1]).read_bytes()), dtype=torch.uint8)
-    cut = len(text) * 9 // 10
-    rows = []
-    for name in MODELS:
-        rows.append([name, *costs(name), loss(name, (text[:cut], text[cut:]))])
-        print(*rows[-1], flush=True)
-    columns = ["model", "1B: million weights", "1B: GFLOP per token", "1B: GiB", "1B: GB in a message", "small: loss"]
-    spread = (
-        "mean and standard deviation of three seeds; a fourth chose the rate and the share of the blocks, in brackets"
-    )
-    table = tables.Table(columns, rows, "python -m benchmarks.lowrank.worth tinyshakespeare/input.txt", "CPU", spread)
+    rows = [[name, *costs(name)] for name in MODELS]
+    columns = ["model", "million weights", "GFLOP per token", "GiB", "GB in a message"]
+    table = tables.Table(columns, rows, "python -m benchmarks.lowrank.worth", "none", "counted, so there is none")
+    print(table.markdown())
     (tables.RESULTS / "lowrank_worth.json").write_text(json.dumps(asdict(table), indent=1) + "\n")
 
 

@@ -90,16 +90,6 @@ def outer_momentum() -> Table:
     return Table(["steps per round", *outers], rows, LONG_ROUNDS, SIMULATED, "one seed")
 
 
-def lowrank() -> Table:
-    """Low-rank models after 3,200 steps."""
-    rows = [[*name.rsplit(", ", 1), _loss_and_spread(runs)] for name, runs in _repeated("lowrank").items()]
-    command = (
-        "python -m benchmarks.lowrank.methods --steps 3200 --batch 8 --warmup 320 --val-batches 128 --lr 1.5e-3 3e-3 6e-3 "
-        '--only dense "dense, narrow" CR-Net "CR-Net, ranks by layer" SLTrain LoRA --json docs/_data/results/lowrank.json'
-    )
-    return Table(["method", "learning rate", "validation loss"], rows, command, "CPU", THREE_SEEDS)
-
-
 def _ratio(ratios: list[float]) -> str:
     return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 

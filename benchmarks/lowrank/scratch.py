@@ -1,0 +1,126 @@
+"""``python -m benchmarks.lowrank.scratch TEXT``: low-rank models from scratch, beside a narrow dense model of as many weights.
+
+Every model gets the same search, on a seed that is not reported. With a quarter of the learning rate for the factors, or for the
+matrices of dense blocks, the rate moves in factors of two until both neighbors are worse. Then half of that rate is tried for all
+weights alike. Runs that ``docs/_data/results/lowrank_scratch.json`` holds are not repeated.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+from argparse import Namespace
+from functools import partial
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from benchmarks import tables
+from benchmarks.lowrank.methods import peak
+from benchmarks.support.runs import Result, Runs
+from benchmarks.support.search import best_rate
+from recipes.papers.llm import low_rank
+
+NARROW = "dense, narrow"
+MODELS = ("dense", NARROW, "diagonal", "CR-Net")
+HIDDEN = {64: 172, 128: 344}
+"""The width of the feed-forward layer for each width of the dense model."""
+FIRST_RATES = {64: 12e-3, 128: 6e-3}
+COMMON = {"layers": 4, "heads": 4, "context": 64, "batch": 8, "rank": 0.25}
+TRAINING = {"steps": 800, "warmup": 80, "val_batches": 48, "device": "cpu"}
+SEEDS = (1, 2, 3)
+Text = tuple[Tensor, Tensor]
+
+
+def options(width: int, share: float = 1.0) -> Namespace:
+    return Namespace(**COMMON, **TRAINING, width=width, hidden=HIDDEN[width], factor_lr=share)
+
+
+def train(runs: Runs, text: Text, width: int, name: str, seed: int, share: float, rate: float) -> float:
+    """Return the validation loss of one run."""
+
+    def measure() -> Result:
+        args = options(width, share)
+        loss = low_rank.train(low_rank.METHODS[name], rate, args, seed, text, args.steps)["loss"]
+        return {"loss": round(loss, 4), "rate": rate, "share": share}
+
+    key = f"{width}; {name}; seed {seed}; {rate:g}; {share:g}"
+    loss = runs.result(key, measure)["loss"]
+    print(key, loss, flush=True)
+    return loss
+
+
+def tune_and_repeat(runs: Runs, text: Text, width: int, name: str) -> None:
+    loss = partial(train, runs, text, width, name)
+    first = FIRST_RATES[width] / (2 if name == "CR-Net" else 1)
+    rate, with_quarter = best_rate(partial(loss, 0, 0.25), first)
+    setting = (1.0, rate / 2) if loss(0, 1.0, rate / 2) < with_quarter else (0.25, rate)
+    for seed in SEEDS:
+        loss(seed, *setting)
+
+
+def costs(text: Text, width: int) -> Result:
+    """Return the weights, the peak bytes and the processor time of each model. They take turns, so that load hits all alike."""
+    args = options(width)
+    short = Namespace(**vars(args) | {"val_batches": 1})
+    turns = [
+        {name: low_rank.train(low_rank.METHODS[name], 1e-3, short, 0, text, 10)["seconds"] for name in MODELS}
+        for _ in range(7)
+    ]
+    found = {}
+    for name in MODELS:
+        model = low_rank.make(low_rank.METHODS[name], args, 0)
+        weights = sum(weight.numel() for weight in model.parameters())
+        with_gradients_and_moments = 4 * sum(weight.nbytes for weight in model.parameters())
+        found[name] = {
+            "weights": weights,
+            "bytes": with_gradients_and_moments + peak(model, low_rank.batches(text[0], args, 0)()),
+            "time": round(statistics.median(turn[name] / turn[NARROW] for turn in turns), 2),
+        }
+    return found
+
+
+def table() -> tables.Table:
+    """The losses of the reported seeds, with time and memory against the narrow model."""
+    stored = tables.stored("lowrank_scratch")
+    rows = []
+    for width in HIDDEN:
+        cost = stored[f"{width}; costs"]
+        for name in MODELS:
+            starts = tuple(f"{width}; {name}; seed {seed};" for seed in SEEDS)
+            runs = [run for key, run in stored.items() if key.startswith(starts)]
+            if len(runs) < len(SEEDS):
+                continue
+            losses = [run["loss"] for run in runs]
+            loss = f"{statistics.mean(losses):.3f} ± {statistics.stdev(losses):.3f}"
+            setting = f"{runs[0]['rate']:g}, {runs[0]['share']:g}"
+            memory = cost[name]["bytes"] / cost[NARROW]["bytes"]
+            ratios = [f"{cost[name]['time']:.2f}", f"{memory:.2f}"]
+            rows.append([width, name, f"{cost[name]['weights']:,}", loss, setting, *ratios])
+    columns = ["width", "model", "weights", "validation loss", "learning rate, share", "time", "memory"]
+    command = "python -m benchmarks.lowrank.scratch tinyshakespeare/input.txt"
+    spread = "mean and standard deviation of three seeds; time is the median of seven turns, and memory is exact"
+    return tables.Table(columns, rows, command, "one thread of 2 CPU cores, shared with other work", spread)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("text", type=Path)
+    parser.add_argument("--widths", nargs="+", type=int, choices=HIDDEN, default=HIDDEN)
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=(NARROW, "diagonal"))
+    args = parser.parse_args()
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # they can triple the time of a step
+    whole = torch.frombuffer(bytearray(args.text.read_bytes()), dtype=torch.uint8)
+    cut = len(whole) * 9 // 10
+    text = whole[:cut], whole[cut:]
+    runs = Runs(tables.RESULTS / "lowrank_scratch.json", COMMON | TRAINING | {"bytes": len(whole)})
+    for width in args.widths:
+        for name in args.models:
+            tune_and_repeat(runs, text, width, name)
+        runs.result(f"{width}; costs", costs, text, width)
+
+
+if __name__ == "__main__":
+    main()
