@@ -412,7 +412,8 @@ class BaseStrategy(RankFiles):
         return int(self._trainer.global_step if self.driver is None else self.driver.engine.step)
 
     def _last_line(self, gain: Gain) -> str:
-        return gain.line(self._complete_steps, self._gather_at_end)
+        # The stages of a pipeline wait for each other by design, so the least of their shares says nothing of the link.
+        return gain.line(self._complete_steps, None if self.divides_loss else self._gather_at_end)
 
     @property
     def _gather_at_end(self) -> Callable[[Any], dict[int, Any]] | None:
