@@ -57,7 +57,7 @@ def strategy(arm: str, sync_every: int) -> Any:
     if arm == "gradients":
         return dopt.ReplicaStrategy(dopt.Sync(what="gradients"))
     if arm == "gossip":
-        return dopt.GossipStrategy()
+        return dopt.GossipStrategy(within=1)
     return dopt.DiLoCoStrategy(sync_every=sync_every, codec=dopt.Int8())
 
 

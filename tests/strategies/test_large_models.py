@@ -81,7 +81,8 @@ def test_behind_a_slow_link_only_the_end_sends_the_model_and_in_three_bits(tmp_p
     assert "averaging the model: 50%" in slow["said"]
     shapes = {name: p.shape for name, p in large().named_parameters()}
     told = forecast(plans.slow_link(), 2, shapes, 16, SLOW, 0.2, validate_every=8, evaluate="auto")
-    assert 0 <= slow["total"] - told.total_bytes < 4 * slow["bytes"][0], "only the hashes of three saves are left out"
+    # The forecast leaves out the hashes of three saves, the places of the ranks, and their shares in the last line.
+    assert 0 <= slow["total"] - told.total_bytes < 4 * slow["bytes"][0] + 1000
 
 
 def test_attach_shows_the_shared_model_unless_the_mean_is_asked_for(monkeypatch):
@@ -139,7 +140,7 @@ def test_a_node_is_one_replica_unless_the_run_began_otherwise(tmp_path):
         return flat(module)
 
     def job(rank):
-        apart = fit(dopt.SlowLinkStrategy(), [ModelCheckpoint(tmp_path, "apart", every_n_train_steps=2)])
+        apart = fit(dopt.SlowLinkStrategy(within=1), [ModelCheckpoint(tmp_path, "apart", every_n_train_steps=2)])
         together = fit(dopt.SlowLinkStrategy(within=2))
         assert not torch.equal(apart, together)
         assert torch.equal(fit("slow_link"), together)

@@ -63,8 +63,8 @@ def test_named_strategies_say_what_their_plans_say() -> None:
         plan = getattr(plans, name)
         own = {key: p for key, p in inspect.signature(plan).parameters.items() if p.kind is not p.VAR_KEYWORD}
         defaults = {key: parameter.default for key, parameter in own.items()}
-        if name in ("slow_link", "pooled"):  # they have other defaults for two options of the base class
-            defaults |= {"evaluate": "auto", "offload": "auto"}
+        if name in ("slow_link", "pooled"):  # they have other defaults for three options of the base class
+            defaults |= {"evaluate": "auto", "offload": "auto", "within": "auto"}
         for key, parameter in inspect.signature(inspect.unwrap(cls.__init__)).parameters.items():
             if key not in ("self", "options"):
                 assert parameter.default == defaults[key], (name, key)
