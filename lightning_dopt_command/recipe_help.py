@@ -61,12 +61,11 @@ def answer(command: str, words: Sequence[str]) -> str | None:
     groups = {group: options_of(entry) for group, entry in recipe.items()}
     if not any(groups.values()):
         return None
-    lines = [f"usage: dopt {command} -c {dict(typed_options(words)).get('config', 'RECIPE')} [OPTION ...]", ""]
+    lines = [f"usage: dopt {command} -c {dict(typed_options(words)).get('config', 'RECIPE')} [OPTION ...]"]
     for group, options in groups.items():
         lines += [_line(f"--{group}.{name}", option) for name, option in options.items()]
         if not options:
             lines.append(f"  --{group}.help {recipe[group].get('class_path')} lists the options of this class")
-        lines.append("")
     return "\n".join([*lines, _OF_FIT])
 
 

@@ -16,7 +16,7 @@ from lightning_dopt.plans.gossip import CorrectionName, Order
 from lightning_dopt.strategies.base.keywords import (
     ReplicaOptions,
 )
-from lightning_dopt.strategies.base.replicas import defaults_of
+from lightning_dopt.strategies.base.replicas import Replicas, defaults_of
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.topology import NodeRule, UndirectedGraph
 from lightning_dopt.topology.base import Topology
@@ -64,7 +64,8 @@ class GossipStrategy(ReplicaStrategy):
         if options.get("within") is None:
             options["within"] = defaults.within
         super().__init__(plan=plan, **options)
-        self._replicas.overlaps = order == "auto" or (order is None and defaults.overlaps)
+        overlaps = order == "auto" or (order is None and defaults.overlaps)
+        self._replicas = Replicas(type(self).__name__, options["within"], overlaps)
 
 
 class WeightedGossipStrategy(ReplicaStrategy):

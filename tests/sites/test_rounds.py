@@ -592,7 +592,7 @@ def second_site(first, second, **options):
         ({"options": {"secret": "a"}}, {"options": {"secret": "b"}}, "is not the secret of this run"),
         ({"options": {"secret": "a"}}, {}, "the run is sealed"),
         ({}, {"options": {"secret": "a"}}, "the run is not sealed"),
-        ({}, {"plan": plans.diloco(4, outer_lr=0.6, outer_momentum=0.5)}, r"plan.syncs\[0\].outer.lr differs"),
+        ({}, {"plan": plans.diloco(4, outer_lr=0.6, outer_momentum=0.5)}, r"syncs\[0\].outer.lr was 0.7, and is 0.6"),
         ({}, {"tensors": lambda: start({"h.0.w": (8, 7)})}, r"'h.0.w' is \[8, 6\] there and \[8, 7\] here"),
         ({}, {"options": {"shares": 2}}, "has shares=None"),
     ],
