@@ -13,9 +13,7 @@ from lightning_dopt._utils.hints import OrName, Unpack
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.corrections import Correction
 from lightning_dopt.plans.gossip import CorrectionName, Order
-from lightning_dopt.strategies.base.keywords import (
-    ReplicaOptions,
-)
+from lightning_dopt.strategies.base.keywords import OptionsButWithin, ReplicaOptions
 from lightning_dopt.strategies.base.replicas import Replicas, defaults_of
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.topology import NodeRule, UndirectedGraph
@@ -43,6 +41,7 @@ class GossipStrategy(ReplicaStrategy):
             that it never chooses ``"awc"`` for the machines if you give a topology or ``within=1``.
         sync_every: Optimizer steps between two averages, at least 1.
         rounds: Exchanges with neighbors per average, at least 1; more bring replicas closer together and send more.
+        within: The ranks of a replica, or ``"auto"`` for the devices of a node; ``None`` is ``"auto"`` without a topology.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``.
 
     See :func:`lightning_dopt.plans.gossip` for the sources.
@@ -56,16 +55,18 @@ class GossipStrategy(ReplicaStrategy):
         order: Literal["atc", "cta", "awc", "auto"] | None = None,
         sync_every: int = 1,
         rounds: int = 1,
-        **options: Unpack[ReplicaOptions],
+        *,
+        within: int | Literal["auto"] | None = None,
+        **options: Unpack[OptionsButWithin],
     ) -> None:
         plan = plans.gossip(topology, codec, correction, None if order == "auto" else order, sync_every, rounds)
         # A topology counts the ranks that the user has in mind, so it gets none of the defaults for machines.
-        defaults = defaults_of("gossip" if topology is None and options.get("within") != 1 else plan)
-        if options.get("within") is None:
-            options["within"] = defaults.within
-        super().__init__(plan=plan, **options)
+        defaults = defaults_of("gossip" if topology is None and within != 1 else plan)
+        if within is None:
+            within = defaults.within
+        super().__init__(plan=plan, within=within, **options)
         overlaps = order == "auto" or (order is None and defaults.overlaps)
-        self._replicas = Replicas(type(self).__name__, options["within"], overlaps)
+        self._replicas = Replicas(type(self).__name__, within, overlaps)
 
 
 class WeightedGossipStrategy(ReplicaStrategy):

@@ -33,6 +33,18 @@ def test_the_check_of_unknown_options_hides_no_option() -> None:
         dopt.SlowLinkStrategy(timeuot=1)
 
 
+@pytest.mark.parametrize(
+    "name", ["CompressedDDPStrategy", "DiLoCoStrategy", "GossipStrategy", "PooledStrategy", "SlowLinkStrategy"]
+)
+def test_a_configuration_builds_the_class_with_its_defaults(name) -> None:
+    """The parser reads a constructor's source, and offers the base's options too if it cannot follow ``**options``."""
+    cls = getattr(dopt, name)
+    parser = ArgumentParser(exit_on_error=False)
+    parser.add_class_arguments(cls, "strategy")
+    built = cls(**parser.parse_args([]).strategy.as_dict())
+    assert built.plan == cls().plan
+
+
 def test_the_collaborators_of_a_pickled_strategy_belong_to_the_copy() -> None:
     strategy = dopt.SlowLinkStrategy()
     strategy.choose_checkpoint(None, "a.ckpt")
