@@ -65,6 +65,8 @@ def test_named_strategies_say_what_their_plans_say() -> None:
         defaults = {key: parameter.default for key, parameter in own.items()}
         if name in ("slow_link", "pooled"):  # they have other defaults for three options of the base class
             defaults |= {"evaluate": "auto", "offload": "auto", "within": "auto"}
+        if name == "gossip":  # the default of the base class; the topology decides what it means
+            defaults |= {"within": None}
         for key, parameter in inspect.signature(inspect.unwrap(cls.__init__)).parameters.items():
             if key not in ("self", "options"):
                 assert parameter.default == defaults[key], (name, key)
