@@ -57,11 +57,11 @@ def compare(trainer: Any, before: Mapping[str, Any], now: Mapping[str, Any], may
 
 def another_run(trainer: Any, difference: str, *, can_continue: bool = False) -> InputError:
     """Return the error for a checkpoint of a run with this difference."""
-    anew = trainer.lightning_module.resume.new_run
+    to_restart = trainer.lightning_module.resume.new_run
     folder = os.environ.get("DOPT_DIR")
     path = str(trainer.ckpt_path or trainer.lightning_module.resume.expected)
     if folder and Path(path).is_relative_to(folder):
-        anew = "use a different --name, and a new --dir on all machines"
+        to_restart = "use a different --name, and a new --dir on all machines"
     if not can_continue:
         onward = f"also pass the folder that `dopt export --merge` writes as {trainer.lightning_module.start_options}"
     elif folder:
@@ -72,7 +72,7 @@ def another_run(trainer: Any, difference: str, *, can_continue: bool = False) ->
         onward = "add --allow_changes"
     path = path.removeprefix(os.getcwd() + os.sep)
     return InputError(
-        f"{path} comes from a run with {difference}: to start a new run, {anew}; to continue from its model, {onward}"
+        f"{path} comes from a run with {difference}: to start a new run, {to_restart}; to continue from its model, {onward}"
     )
 
 
