@@ -27,6 +27,7 @@ from lightning_dopt.comparison.arguments import device_of
 from lightning_dopt.comparison.executors import RayExecutor
 from lightning_dopt.comparison.methods import weighs_clients
 from lightning_dopt.comparison.real_rank import RESERVED
+from lightning_dopt.comparison.runs import TARGET_COSTS
 from lightning_dopt.comparison.task import LR_NAMES
 from lightning_dopt.data.module import Partition
 from lightning_dopt.errors import RefusalError
@@ -71,7 +72,7 @@ def compare(arguments: Sequence[str]) -> str:
 
 
 def _with_underscores(word: str) -> str:
-    return re.sub(r"^--(step|tuning|local)-", r"--\1_", word)
+    return re.sub(r"^--(step|tuning|local|target|average)-", r"--\1_", word)
 
 
 def _as_option(message: str) -> str:
@@ -237,6 +238,7 @@ def _parser() -> _Parser:
     add("-n", "--ranks", type=count, help="world size; by default the configuration's devices, or 8")
     add("--partition", choices=get_args(Partition), help="how the training data are divided among the ranks")
     add("--alpha", type=float, help="concentration of dirichlet: 0.1 is very heterogeneous (default: 0.5)")
+    add("--labels", help="the attribute of the training set by which dirichlet or routed divide it")
     add("--lr", type=float, nargs="+", help="the learning rates to try, such as 0.01 0.03 0.1")
     add("--seeds", type=count, help="number of seeds (default: 3)")
     add("--tuning_seeds", type=count, help="try all learning rates with only so many of the seeds")
@@ -253,7 +255,9 @@ def _parser() -> _Parser:
     add("--mode", choices=["min", "max"], help="whether the smallest or the largest metric is the best")
     add("--validations", type=count, help="points of a curve (default: 10)")
     add("--local_epochs", type=count, help="passes of each rank over its own samples in a round")
-    add("--target", type=float, help="end each run at this value of the metric, and judge it by its rounds")
+    add("--target", type=float, help="end each run at this value of the metric, and judge it by what it has spent")
+    add("--target_in", choices=list(TARGET_COSTS), help="the cost that judges a run with a target (default: rounds)")
+    add("--average_weights", action="store_true", help="validate a running mean of the weights, in place of a decay")
     add("--test", action="store_true", help="also measure the final models on the test data")
     add("--device", help="the one device of all simulated ranks, such as cuda")
     add("--jobs", type=count, help="runs at a time, each in a process (default: 1)")

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from lightning_dopt._utils.checks import check_choice, check_int
+from lightning_dopt._utils.checks import check_choice, check_flag, check_int
 from lightning_dopt.checkpoints.rng import RandomStream
 from lightning_dopt.comm import Link
 from lightning_dopt.comparison import arguments
@@ -29,13 +29,14 @@ from lightning_dopt.comparison.output import Comparison
 from lightning_dopt.comparison.preparation import prepare, task_hash, with_own_data
 from lightning_dopt.comparison.records import Records
 from lightning_dopt.comparison.results import Grid, Setting, Sweep
-from lightning_dopt.comparison.runs import LOSS, Runs, Target, variant
+from lightning_dopt.comparison.runs import LOSS, TARGET_COSTS, Runs, Target, variant
 from lightning_dopt.comparison.task import Loaders, Task
 from lightning_dopt.comparison.tuning import TuningWarning, grids_of, listed_seeds, settings_of, sweep
 from lightning_dopt.data.module import Partition
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningDataModule, LightningModule
 from lightning_dopt.processes import launcher
+from lightning_dopt.strategies.base import BaseStrategy
 
 LINK = Link(mbit=20, ms=25)
 
@@ -73,6 +74,9 @@ def compare(
     device: str | torch.device | None = None,
     jobs: int = 1,
     executor: Executor | None = None,
+    target_in: Literal["rounds", "steps", "bytes", "seconds"] = "rounds",
+    average_weights: bool = False,
+    labels: str | None = None,
 ) -> Comparison:
     """Train a module with several methods, tune each on the same learning rates, and return means and spreads over seeds.
 
@@ -109,13 +113,19 @@ def compare(
         rounds: Budget in rounds of communication.
         epochs: Budget in passes over the training data.
         local_epochs: Passes of each rank over its own samples in a round, or one number for each. It replaces ``sync_every``.
-        target: Validate after each round, end a run once its metric has reached this value, and judge it by its rounds.
+        target: End a run once its metric has reached this value, and judge it by what it has spent.
         test: After the last step, also run ``validation_step`` on the test data, which choose nothing. Three loaders imply it.
         tune: Further options to try, by method, such as ``{"diloco": {"outer_lr": [0.4, 0.7]}}``. Such a method is the name of
             a plan, or a function of these options.
         device: The one device of all simulated ranks, such as ``"cuda"``. By default it is the CPU, unless ``trainer`` names a GPU.
         jobs: The number of runs at a time, each in a process of this machine.
         executor: Runs them instead, such as :class:`~lightning_dopt.comparison.RayExecutor`.
+        target_in: The cost that judges a run with a ``target``. For ``"rounds"`` each round is validated. The others are
+            interpolated between the ``validations``.
+        average_weights: Validate a running mean of the weights over about the last tenth of the steps so far. With a constant
+            learning rate it stands for a decay, which a run of unknown length cannot schedule. It needs simulated ranks.
+        labels: The attribute of the training set with each sample's class for ``"dirichlet"``, or its route for ``"routed"``.
+            By default these are ``targets`` or ``labels``, and ``routes``.
 
     Raises:
         ValueError: a bad argument, or a method that does not suit the module.
@@ -133,12 +143,16 @@ def compare(
         arguments.alpha_of(partition, alpha),
         link,
         step_seconds,
-        validations if target is None else sys.maxsize,
+        sys.maxsize if target is not None and target_in == "rounds" else validations,
         trainer,
         arguments.local_epochs_of(local_epochs, ranks, real),
         test or (isinstance(source, Loaders) and source.test is not None),
         arguments.device_of(device, trainer),
+        average_weights=check_flag("compare", "average_weights", average_weights),
+        labels=labels,
     )
+    if real and average_weights:
+        raise RefusalError("compare(average_weights=True): needs simulated ranks; leave out real")
     arguments.check(task)
     check_choice("compare", "count", count, COUNTS)
     if tuning_seeds is not None:
@@ -147,12 +161,13 @@ def compare(
     smallest = min(grid.get("lr", ()), default=None)
     budget = Budget(steps, bytes, seconds, rounds, epochs)
     options: dict[str, Any] = {"seeds": listed_seeds("compare", seeds), "tuning_seeds": tuning_seeds, "own_axes": tune}
-    options |= _judge(task, metric, arguments.mode_of(metric, mode), target)
+    options |= _judge(task, metric, arguments.mode_of(metric, mode), target, target_in)
     place = None if folder is None else Path(folder).expanduser()
     with RandomStream().active(), ExitStack() as stack:  # the caller's generators stay as they are
         options["executor"] = _executor(jobs, executor, stack)
         reason = prepare(task, smallest)
         strategies = _strategies(task, smallest, named(methods), tune or {})
+        _check_counted(strategies, target_in)
         if not reason:
             task = with_own_data(task, smallest)
         runs = Runs(task, strategies, budget, metric, count, progress, options.get("score"))
@@ -183,13 +198,22 @@ def _strategies(task: Task, lr: float | None, methods: Mapping[str, Any], tune: 
     return strategies
 
 
-def _judge(task: Task, metric: str, mode: str, target: float | None) -> dict[str, Any]:
+def _check_counted(strategies: Mapping[str, Any], unit: str) -> None:
+    for name, strategy in strategies.items():
+        if unit in ("bytes", "seconds") and not isinstance(strategy, BaseStrategy):
+            raise RefusalError(f"compare(target_in={unit!r}): {name} counts no bytes; use 'steps'")
+
+
+def _judge(task: Task, metric: str, mode: str, target: float | None, unit: str) -> dict[str, Any]:
     """Return the options by which the sweep ranks its runs."""
+    check_choice("compare", "target_in", unit, tuple(TARGET_COSTS))
+    if target is None and unit != "rounds":
+        raise RefusalError(f"compare(target_in={unit!r}): also set target, the value of the metric to reach")
     if target is None:
         return {"metric": metric, "mode": mode}
     if task.test:
-        raise RefusalError("compare(target=...): judges a run by its rounds, so it needs no test data; leave them out")
-    return {"metric": metric, "mode": "min", "score": Target(metric, float(target), mode)}
+        raise RefusalError(f"compare(target=...): judges a run by its {unit}, so it needs no test data; leave them out")
+    return {"metric": metric, "mode": "min", "score": Target(metric, float(target), mode, unit)}
 
 
 def _executor(jobs: int, executor: Executor | None, stack: ExitStack) -> Executor | None:

@@ -103,6 +103,10 @@ def check(task: Task) -> None:
     is_plain_network = hasattr(task.module, "training") and not isinstance(task.module, LightningModule)
     if not callable(task.module) or is_plain_network:
         raise RefusalError("compare(module=...): must be a LightningModule, its class, or a function that creates it")
+    if task.labels is not None and not isinstance(task.labels, str):
+        raise RefusalError("compare(labels=...): must be the name of an attribute of the training set")
+    if task.labels is not None and task.partition not in ("dirichlet", "routed"):
+        raise RefusalError(f"compare(labels={task.labels!r}): needs the partition 'dirichlet' or 'routed'")
     check_int("compare", "validations", task.validations, 1)
     check_float("compare", "step_seconds", task.step_seconds, 0.0, open_high=True)
     if not isinstance(task.link, Link):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import threading
 from collections.abc import Callable
@@ -45,7 +46,9 @@ class Processes(Executor):
     def _run(self, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         thread = threading.get_ident()
         if thread not in self._pools:
-            self._pools[thread] = self._loky.ProcessPoolExecutor(1, env=self._environment)
+            self._pools[thread] = self._loky.ProcessPoolExecutor(
+                1, env=self._environment, initializer=_use_default_start_method
+            )
         try:
             return self._pools[thread].submit(function, *args, **kwargs).result()
         except BrokenExecutor:
@@ -60,6 +63,11 @@ class Processes(Executor):
             pool.shutdown(wait, kill_workers=cancel_futures)
 
 
+def _use_default_start_method() -> None:
+    """Undo that loky makes itself the start method, with which the workers of a DataLoader cannot start."""
+    multiprocessing.set_start_method(None, force=True)
+
+
 class RayExecutor(Executor):
     """Runs functions as tasks of Ray, which repeats the task of a worker that dies. Call ``ray.init`` first to choose a cluster.
 
@@ -68,7 +76,9 @@ class RayExecutor(Executor):
     """
 
     def __init__(self, **options: Any) -> None:
-        self._task = _required("ray", "RayExecutor").remote(_call).options(**options)
+        remote = _required("ray", "RayExecutor").remote
+        # Ray ends a worker after a task with a GPU, and so frees that GPU, only if the decorator has the options.
+        self._task = remote(**options)(_call) if options else remote(_call)
 
     @override
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:

@@ -16,7 +16,17 @@ from lightning_dopt._utils.patch import patch
 from lightning_dopt.comparison.methods import only_runs_plan
 from lightning_dopt.lightning import LightningDataModule, LightningModule
 
-_CALLED = ("forward", "training_step", "validation_step", "configure_optimizers", "prepare_data", "setup", "teardown")
+_CALLED = (
+    "forward",
+    "training_step",
+    "validation_step",
+    "configure_optimizers",
+    "prepare_data",
+    "setup",
+    "teardown",
+    "on_validation_epoch_start",
+    "on_validation_epoch_end",
+)
 _WITHOUT_EFFECT = ("test", "predict", "checkpoint", "state_dict", "on_exception")
 """Parts of the names of hooks that play no role in a comparison."""
 _TRAINER_OPTIONS = (

@@ -27,6 +27,8 @@ def notes(runs: Runs, strategies: Mapping[str, Any], result: Sweep) -> Iterator[
     speed = f"{task.link.mbit:g} Mbit/s" if task.link.mbit else "unlimited bandwidth"
     yield f"Seconds are modelled, with {task.step_seconds:g} s per step on links of {speed} and {task.link.ms:g} ms."
     yield "Where replicas differ after a round, as in gossip, their mean is validated at no cost."
+    if task.average_weights:
+        yield "The validated weights are a running mean over about the last tenth of the steps."
     if task.local_epochs:
         yield "A round has the steps of the rank with the most; the others rest for some of them."
     if task.has_own_data or task.partition not in (None, "iid", "contiguous"):

@@ -44,7 +44,7 @@ class Comparison(Sweep):
             further.insert(0, self.metric)
         columns, rows = super().table(*dict.fromkeys([*also, *further]))
         if isinstance(self.score, Target):
-            columns[columns.index("score")] = f"rounds to {self.score.value:g}"
+            columns[columns.index("score")] = f"{self.score.unit} to {self.score.value:g}"
         return columns, rows
 
     @override
@@ -102,6 +102,7 @@ class Comparison(Sweep):
         row |= {"seeds": len(runs), "diverged_seeds": diverged}
         if isinstance(self.score, Target):
             row["seeds_at_target"] = sum(map(math.isfinite, self.scores(method)))
+            row[f"{self.score.unit}_to_target"] = statistics.fmean(self.scores(method))
         if diverged:
             return row
         for name in (self.metric, *AXES, "sent", "upload", "round", TEST + self.metric):

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 import torch
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torchmetrics import Metric
 from typing_extensions import override
 
@@ -120,6 +121,8 @@ class Recorder(Callback):
         self.caught = caught
         self.points: dict[int, dict[str, float]] = {}
         self._due = job.validated_steps
+        self._is_for_scheduler = False
+        """Whether the next validation serves only a scheduler. It may lie within a round, so the curve omits it."""
         self._costs: Costs | None = None
         self._clock: Any = None
         self._time: dict[str, float] = {}
@@ -159,7 +162,7 @@ class Recorder(Callback):
             self._clock.load_state_dict(self._time)
 
     @override
-    def on_train_batch_end(self, trainer: Any, pl_module: Any, *_: Any) -> None:
+    def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         step = trainer.global_step
         if step and step not in self.points:
             self.points[step] = {"step": step} if self._costs is None else self._costs.after(step)
@@ -169,7 +172,20 @@ class Recorder(Callback):
         # Lightning's interval counts batches, and need not end at the last step.
         reached = {due for due in self._due if due <= step}
         self._due -= reached
-        trainer.val_check_batch = 1 if reached else sys.maxsize
+        self._is_for_scheduler = not reached and self._scheduler_needs_metric(trainer, batch_idx)
+        trainer.val_check_batch = 1 if reached or self._is_for_scheduler else sys.maxsize
+
+    def _scheduler_needs_metric(self, trainer: Any, batch_idx: int) -> bool:
+        """Return whether a scheduler reads a validation after this batch. It would take an old one for a plateau."""
+        for config in trainer.lr_scheduler_configs:
+            follows_metric = config.reduce_on_plateau or isinstance(config.scheduler, ReduceLROnPlateau)
+            if config.interval == "step":
+                is_due = (batch_idx + 1) % config.frequency == 0
+            else:
+                is_due = trainer.is_last_batch and (trainer.current_epoch + 1) % config.frequency == 0
+            if follows_metric and is_due and config.monitor not in self._of_training:
+                return True
+        return False
 
     @override
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
@@ -185,6 +201,8 @@ class Recorder(Callback):
         self._validated.update(metrics)
         if trainer.state.fn != "fit":
             metrics = {TEST + name: value for name, value in metrics.items()}
+        elif self._is_for_scheduler and not trainer.should_stop:
+            return
         elif self.job.task.test and isinstance(trainer.strategy, ReplicaStrategy):
             self._weights = copy.deepcopy(pl_module.state_dict())
         self.points[trainer.global_step] = metrics | self.points[trainer.global_step]

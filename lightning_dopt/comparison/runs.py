@@ -33,6 +33,8 @@ LOSS = "loss"
 """The name of the validation loss in the results, whatever the module calls it."""
 REAL = "real_ranks"
 """The entry of a point that is 1 if processes have measured it."""
+TARGET_COSTS = {"rounds": "round", "steps": "step", "bytes": "bytes", "seconds": "seconds"}
+"""The entry of a point for each value of ``target_in``."""
 
 
 def variant(method: str, setting: Mapping[str, Any]) -> str:
@@ -48,6 +50,7 @@ class Target:
     metric: str
     value: float
     mode: str
+    unit: str = "rounds"
 
     def is_reached(self, point: Point) -> bool:
         """Check a point, which need not be validated."""
@@ -56,8 +59,18 @@ class Target:
         return point[self.metric] >= self.value if self.mode == "max" else point[self.metric] <= self.value
 
     def __call__(self, curve: Sequence[Point]) -> float:
-        """Return the rounds until the target. A strategy that counts no bytes is taken to send in each step."""
-        return curve[-1].get("round", curve[-1]["step"]) if self.is_reached(curve[-1]) else inf
+        """Return the cost until the target. A strategy that counts no bytes is taken to have a round in each step."""
+        last = curve[-1]
+        cost = TARGET_COSTS[self.unit]
+        if not self.is_reached(last):
+            return inf
+        if self.unit == "rounds":
+            return last.get(cost, last["step"])
+        if len(curve) == 1:
+            return last[cost]
+        before = curve[-2]
+        share = (self.value - before[self.metric]) / (last[self.metric] - before[self.metric])
+        return before[cost] + share * (last[cost] - before[cost])
 
 
 @dataclass
@@ -83,6 +96,8 @@ class Runs:
         """Stop simulating a method, and say why."""
         if self.task.local_epochs:
             raise RefusalError(f"compare(local_epochs=...): needs simulated ranks, but {reason}")
+        if self.task.average_weights:
+            raise RefusalError(f"compare(average_weights=True): needs simulated ranks, but {reason}")
         self.real.add(method)
         print(f"{method}: runs on {self.task.ranks} real ranks, because {reason}", file=sys.stderr, flush=True)
 

@@ -38,6 +38,9 @@ from lightning_dopt.strategies.base.weight_copies import CopiesOfWeights
 from lightning_dopt.strategies.base.weights import WeightSwap
 from lightning_dopt.topology import data_weights
 
+_RECENCY = 9
+"""In the running mean of the weights, the first ``s`` of ``t`` steps have the share ``(s / t) ** _RECENCY``."""
+
 
 def on_simulated_ranks(job: Job) -> Iterator[dict[str, float]]:
     """Yield the costs after each step or round, with the metrics if it is validated.
@@ -66,7 +69,10 @@ def _points(job: Job, simulation: ModuleSimulation) -> Iterator[dict[str, float]
     validated = job.validated_steps
     try:
         while simulation.steps < job.steps:
+            before = simulation.steps
             simulation.advance()
+            if job.task.average_weights:
+                simulation.add_to_running_mean(1 - (before / simulation.steps) ** _RECENCY)
             points = [each.after(simulation.steps) for each in costs]
             if simulation.steps in validated:
                 for point, metrics in zip(points, simulation.validate(), strict=False):
@@ -106,6 +112,7 @@ class ModuleSimulation(Simulation):
         self._clips = not clips_for(first.trainer, plan)
         self._passed: set[int] = set()
         self._resting: set[int] = set()
+        self._running_mean: list[Tensor] = []
         self._share_start()
         optimizers = (rank.optimizer for rank in self.ranks)
         super().__init__(
@@ -132,6 +139,8 @@ class ModuleSimulation(Simulation):
         first = self.ranks[0]
         engine = self.engines[0]
         strategy = self.job.strategy
+        if self.job.task.average_weights and strategy.evaluate == "local":
+            raise RefusalError("compare(average_weights=True): each rank is judged by its own model; leave it out")
         shares_validation = "val_dataloader" in self._clients.shared_loaders
         if strategy.evaluate != "local":
             compared = [first] if shares_validation else self.ranks
@@ -274,14 +283,25 @@ class ModuleSimulation(Simulation):
         """Return the metrics of each replica, or only those of the consensus model. Averaging that takes no virtual time."""
         if self.job.strategy.evaluate == "local":
             return [rank.validate(for_all=False) for rank in self.ranks]
-        if self._is_shared:  # after a round, each replica is the server's model
+        if self._is_shared and not self._running_mean:  # after a round, each replica is the server's model
             return [self.ranks[0].validate(for_all=True)]
+        with torch.no_grad(), WeightSwap(self.engines[0], self._running_mean or self._consensus()):
+            return [self.ranks[0].validate(for_all=True)]
+
+    def add_to_running_mean(self, share: float) -> None:
+        """Move the weights that are validated towards the consensus model."""
+        # In 16 bits, the small shares of a long run would be rounded away.
+        means = [mean.to(torch.promote_types(mean.dtype, torch.float32), copy=True) for mean in self._consensus()]
+        for mean, earlier in zip(means, self._running_mean, strict=False):
+            mean.lerp_(earlier, 1 - share)
+        self._running_mean = means
+
+    def _consensus(self) -> list[Tensor]:
         with ExitStack() as stack, torch.no_grad():
             for world in self.worlds:
                 stack.enter_context(patched(world, clock=None))
             _, means = lockstep([engine.consensus() for engine in self.engines])[0]
-            with WeightSwap(self.engines[0], means):
-                return [self.ranks[0].validate(for_all=True)]
+        return means
 
     def close(self) -> None:
         """Release the engines, the modules and the data."""

@@ -175,10 +175,12 @@ class SimulatedRank:
             seed_all(self.job.seed, VALIDATION)
             module.eval()
             # If only one rank validates, the others would miss a change.
-            with unchanged(module, "validation_step"), self._seeded_device(VALIDATION):
+            with unchanged(module, "validation_step or a hook around it"), self._seeded_device(VALIDATION):
+                logged.call_hook(module.on_validation_epoch_start)
                 for index, batch in enumerate(loader):
                     logged.batch = self._moved(batch)
                     step(logged.batch, index)
+                logged.call_hook(module.on_validation_epoch_end)
             return logged.means()
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torchmetrics import Metric
 
+from lightning_dopt._utils.patch import patched
 from lightning_dopt.comparison.limits import NeedsRealRanks
 from lightning_dopt.comparison.task import Job
 from lightning_dopt.lightning import LightningModule, pytorch  # type: ignore[attr-defined]
@@ -79,11 +80,26 @@ class Logged:
     """Takes the calls of ``self.log`` in one validation, and averages them by the sizes of the batches, as Lightning does."""
 
     def __init__(self, module: LightningModule) -> None:
-        self._of_training = {id(part) for part in module.modules() if isinstance(part, Metric) and part.update_called}
+        metrics = (part for part in module.modules() if isinstance(part, Metric))
+        self._of_training = {id(metric): metric for metric in metrics if metric.update_called}
         self.batch: Any = None
         self._sums: dict[str, float] = defaultdict(float)
         self._samples: dict[str, int] = defaultdict(int)
         self._metrics: dict[str, Metric] = {}
+
+    def call_hook(self, hook: Callable[[], None]) -> None:
+        """Call a hook of the epoch, which has no batch."""
+
+        def compute() -> NoReturn:
+            raise NeedsRealRanks("a hook computes a metric with values from before this validation")
+
+        self.batch = None
+        with ExitStack() as stack:
+            # Real ranks would join the values that each of them has collected.
+            for metric in self._of_training.values():
+                stack.enter_context(patched(metric, compute=compute))
+            hook()
+        self._of_training = {key: metric for key, metric in self._of_training.items() if metric.update_called}
 
     def log(self, name: str, value: Any, prog_bar: bool = False, *others: Any, **options: Any) -> None:
         """See ``LightningModule.log``."""
@@ -95,7 +111,9 @@ class Logged:
         if isinstance(value, Metric):
             self._metrics[name] = value
             return
-        size = options.get("batch_size") or pytorch.utilities.data.extract_batch_size(self.batch)
+        size = options.get("batch_size")
+        if not size:
+            size = 1 if self.batch is None else pytorch.utilities.data.extract_batch_size(self.batch)
         self._sums[name] += float(value) * size
         self._samples[name] += size
 

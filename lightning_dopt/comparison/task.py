@@ -7,8 +7,10 @@ import inspect
 import math
 import random
 import sys
+import warnings
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -74,6 +76,8 @@ class Task:
     device: str = "cpu"
     has_own_data: bool = False
     """Whether the ranks load different training samples by themselves."""
+    average_weights: bool = False
+    labels: str | None = None
 
     def make_module(self, lr: float | None, seed: int) -> LightningModule:
         """Create a replica. ``lr=None`` keeps the module's learning rate."""
@@ -134,11 +138,26 @@ class Division:
     def _divide(self, dataset: Any, replicas: int) -> list[Tensor]:
         partition = self.task.partition or "iid"
         if isinstance(partition, str):
-            labels = labels_of(dataset) if partition in ("dirichlet", "routed") else None
+            labels = self._labels(dataset) if partition in ("dirichlet", "routed") else None
             return parts_of(len(dataset), replicas, partition, self.task.alpha, self.seed, labels)
         if len(partition) != replicas or max(int(part.max()) for part in partition) >= len(dataset):
             raise RefusalError(f"compare(partition=...): needs {replicas} lists of indices below {len(dataset)}")
         return partition
+
+    def _labels(self, dataset: Any) -> Tensor:
+        name = self.task.labels
+        if name is None and self.task.partition == "routed":
+            with suppress(RefusalError):
+                return labels_of(dataset, "routes")
+            warnings.warn(
+                "compare(partition='routed'): the data set has no attribute routes, so each class is a route; "
+                "set labels to the attribute with the route of every sample",
+                stacklevel=1,
+            )
+        try:
+            return labels_of(dataset, name)
+        except RefusalError as error:
+            raise RefusalError(str(error).replace("PartitionedDataModule", "compare")) from None
 
 
 @dataclass(frozen=True)

@@ -185,3 +185,18 @@ def test_personal_layers_are_not_averaged_without_a_word():
     assert last["loss"] == pytest.approx((last["rank0/val_loss"] + last["rank1/val_loss"]) / 2)
     with pytest.warns(UserWarning, match="evaluate"):
         curve(dopt.ReplicaStrategy(plan))
+
+
+def test_routes_are_not_taken_for_the_classes() -> None:
+    samples = TensorDataset(Data().features, Data().labels)
+    run = partial(curve, data=(DataLoader(samples, 6),) * 2, ranks=3)
+    expected = run(partition=[range(user, 48, 3) for user in range(3)])
+    samples.users = torch.arange(48) % 3
+    assert run(partition="routed", labels="users") == expected
+    with pytest.warns(UserWarning, match="labels"):
+        assert run(partition="routed") != expected
+    samples.routes = samples.users
+    assert run(partition="routed") == expected
+    for partition, labels in (("routed", "missing"), ("iid", "users"), ("routed", samples.users)):
+        with pytest.raises(ValueError, match=r"compare\(labels="):
+            run(partition=partition, labels=labels)

@@ -9,9 +9,10 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 import pytest
+from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_dopt.comparison import RayExecutor
-from tests.support.compared import Net, compared
+from tests.support.compared import Data, Net, compared
 from tests.support.local_ray import run_with_ray
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -35,6 +36,16 @@ def assert_survives_a_kill(folder, **workers):
 def test_processes_of_this_machine(tmp_path):
     with pytest.warns(UserWarning, match=r"has died.*lr=0\.2"):
         assert_survives_a_kill(tmp_path, jobs=2)
+
+
+def test_a_loader_may_have_workers():
+    data = (DataLoader(TensorDataset(Data().features, Data().labels), 6, num_workers=1),) * 2
+    assert compared(data=data, jobs=2).trials == compared(data=data).trials
+
+
+def test_ray_ends_a_worker_that_had_a_gpu():
+    pytest.importorskip("ray")
+    assert RayExecutor(num_gpus=1)._task._max_calls == 1
 
 
 def test_a_pool_of_the_standard_library():

@@ -30,7 +30,25 @@ class WithTest(Data):
         return DataLoader(TensorDataset(self.features[20:], self.labels[20:]), 9)
 
 
+class WithEpochHooks(Net):
+    def __init__(self) -> None:
+        super().__init__()
+        self.losses: list[torch.Tensor] = []
+
+    def on_validation_epoch_start(self) -> None:
+        self.accuracy.reset()
+
+    def validation_step(self, batch: Any) -> None:
+        self.accuracy.update(self.layers(batch[0]), batch[1])
+        self.losses.append(self.loss(batch))
+
+    def on_validation_epoch_end(self) -> None:
+        self.log_dict({"accuracy": self.accuracy.compute(), "val_loss": max(self.losses)})
+        self.losses.clear()
+
+
 CASES = {
+    "hooks of the validation": ("gossip", WithEpochHooks, {}),
     "drawn clients": (plans.fedavg(3, 0.6, counts="data"), partial(Net, norm=True, momentum=0.5), {}),
     "own models": (dopt.GossipStrategy(dopt.RandomPairs(), evaluate="local"), InEpochs, {}),
     "clipping by the plan": ("distributed_lion", Net, {"gradient_clip_val": 0.05}),
@@ -114,6 +132,27 @@ def on_plateau(module: Net) -> dict[str, Any]:
     return {"optimizer": optimizer, "lr_scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("when", [{"interval": "epoch"}, {"interval": "step", "frequency": 2}])
+def test_a_plateau_does_not_depend_on_the_points_of_the_curve(when: dict[str, Any]) -> None:
+    def configure(module: Net) -> Any:
+        optimizer = torch.optim.SGD(module.parameters(), 0.1)
+        scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0)
+        return [optimizer], [{"scheduler": scheduler, "monitor": "val_loss", **when}]
+
+    run = partial(curve, module=having(configure_optimizers=configure), steps=18)
+    assert run(validations=2) == run(validations=18)[8::9]
+
+
+class ReadsTraining(WithEpochHooks):
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        self.accuracy.update(self.layers(batch[0]), batch[1])
+        return self.loss(batch)
+
+    def on_validation_epoch_start(self) -> None:
+        pass
+
+
 class OwnValidation(Data):
     def setup(self, stage: str) -> None:
         self.features += self.trainer.global_rank
@@ -141,6 +180,8 @@ class Custom(torch.optim.SGD):
         ("worst", {"module": doing(lambda self: self.log("worst", 1.0, reduce_fx="max"), "validation_step")}),
         ("global_rank", {"module": doing(lambda self: self.global_rank, "validation_step")}),
         ("accuracy", {"module": doing(lambda self: self.accuracy(torch.eye(3), torch.arange(3)))}),
+        ("before this validation", {"module": ReadsTraining}),
+        ("state", {"module": having(on_validation_epoch_end=lambda self: setattr(self, "lr", 7))}),
         ("own samples", {"data": OwnValidation()}),
         ("precision", {"trainer": {"precision": "bf16-mixed"}}),
         ("evaluate", {"method": dopt.DiLoCoStrategy(2, evaluate="anchor")}),
