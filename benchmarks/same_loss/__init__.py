@@ -1,0 +1,1 @@
+"""The time to the same loss, against the best that torch gives for free."""
