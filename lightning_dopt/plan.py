@@ -172,6 +172,8 @@ class Plan(Part):
         fit_link: Whether the length of rounds and the bits follow the measured link, see :mod:`lightning_dopt.sync.ladder`.
             Needs the two fragments and the codec of ``slow_link()``; each fragment is sent in two halves. The syncs run
             as they are on one rank, on parts of a replica, and where ranks may come, go or be left out.
+        scale_tables: Whether gossip and ``slow_link`` scale Adam's options for embedding tables with the number of replicas,
+            see :mod:`lightning_dopt.engine.table_steps`. Other plans never do, nor does a run that began without it.
 
     Raises:
         ValueError: an argument out of range, or syncs that cannot be combined.
@@ -181,6 +183,8 @@ class Plan(Part):
     shard_outer: bool = False
     last_round: bool = False
     fit_link: bool = False
+    scale_tables: bool = True
+    _resolved_later = frozenset({"scale_tables"})
 
     def __init__(
         self,
@@ -195,6 +199,7 @@ class Plan(Part):
         shard_outer: bool = False,
         last_round: bool = False,
         fit_link: bool = False,
+        scale_tables: bool = True,
     ) -> None:
         self.corrections = [_typed("corrections", c, Correction, "Plan") for c in corrections]
         self.syncs = [_remembering(_typed("syncs", s, Sync, "Plan"), self.corrections) for s in syncs]
@@ -217,6 +222,7 @@ class Plan(Part):
         checks.check_last_round(self)
         self.fit_link = check_flag("Plan", "fit_link", fit_link)
         checks.check_fit_link(self)
+        self.scale_tables = check_flag("Plan", "scale_tables", scale_tables)
         checks.check_pooled(self)
         if self.has_one_sender and (self.within == 1 or not all(s.topology.one_sender for s in self.syncs[1:])):
             raise RefusalError("Hierarchical(one_sender=True): needs equal ranks; use within= or Plan.across_machines")
@@ -264,6 +270,7 @@ class Plan(Part):
         shard_outer: bool | None = None,
         last_round: bool | None = None,
         fit_link: bool | None = None,
+        scale_tables: bool | None = None,
     ) -> Plan:
         """Return the same plan with other options, as in ``plans.diloco().with_options(last_round=True)``.
 
@@ -274,6 +281,7 @@ class Plan(Part):
             "shard_outer": shard_outer,
             "last_round": last_round,
             "fit_link": fit_link,
+            "scale_tables": scale_tables,
         }
         changes = {name: value for name, value in options.items() if value not in (None, getattr(self, name))}
         return self._with(**changes) if changes else self

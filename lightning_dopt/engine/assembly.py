@@ -142,7 +142,10 @@ class EngineAssembly(EngineState):
                 "pooled: fixed ranks must all take each round; remove leave_out, patience and on_lost_peer, or use `dopt host`"
             )
         suits_16_bits = suits_large_models(self.began)
-        self.traits = ReplicaTraits(plan, self.inner, self._roles, suits_16_bits, self.first_edition, may_step)
+        self.traits = ReplicaTraits(
+            plan, self.inner, self._roles, suits_16_bits, self.first_edition, may_step, self.scales_tables
+        )
+        self.traits.tables.replicas = self._effective_replicas
         fits_link = plan.fit_link and self._may_fit_link
         builder = self._build_runners(fits_link)
         self.gradients = builder.gradients
@@ -193,13 +196,18 @@ class EngineAssembly(EngineState):
         self.zero_rates = ZeroRates(self.parameters, self.traits, self.runners)
         self.flat.hand_back()
 
+    @property
+    def _effective_replicas(self) -> float:
+        """The number of replicas with a plain mean that is as noisy as the plan's."""
+        ranks = 1.0 / sum(weight**2 for weight in self.means)
+        return round(ranks / self.plan.within, 6)
+
     def _watch_pulls(self) -> None:
         lane = max(lanes_of(self.runners), key=lambda lane: lane.lane.numel, default=None)
-        # Few weights would have a noisy cosine.
-        if lane is None or lane.lane.numel < 256 or lane.sender.inner != "adam":
+        if lane is None:
             return
         if self.world.rank == 0 and self.world.size > self.plan.within and GossipPull.suits(self.plan):
-            lane.pulls = GossipPull()
+            lane.pulls = GossipPull.of(lane.lane, lane.sender)
 
     def _connect_variates(self) -> None:
         self.variates = None

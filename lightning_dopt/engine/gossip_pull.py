@@ -1,11 +1,15 @@
 """Notice that gossip with Adam has different data on its ranks, from the messages that they exchange anyway.
 
 With equal data, mixing pulls a replica in a new direction each time. With its own data, it keeps undoing the same steps.
+It also does so in the rows of rare tokens or classes, which Adam scales differently on each rank. So tables and heads are left
+out, and most of the other tensors must agree.
 """
 
 from __future__ import annotations
 
 import warnings
+from collections.abc import Sequence
+from statistics import median_low
 
 import torch
 from torch import Tensor
@@ -13,22 +17,43 @@ from torch import Tensor
 from lightning_dopt._utils import later
 from lightning_dopt.combine import Mixing
 from lightning_dopt.engine.variates.evidence import SAMPLE
+from lightning_dopt.flat.slots import Field, Lane
+from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan
 
 WINDOW, EVERY, LAST = 6, 48, 2000
 """So many pulls are added up in every so many steps, up to the last. Adam's momentum forgets its noise in between."""
 THRESHOLD = 0.25
-"""The cosine of successive sums from which the data differ, if two in a row have it."""
+"""The cosine of successive sums that counts as evidence, as the median over the tensors."""
+ENOUGH = 1.2
+"""The data differ once such cosines in a row add up to this."""
+_FEWEST_WEIGHTS = 256
+"""A smaller tensor would have a noisy cosine."""
+_MOST_TENSORS = 8
 
 
 class GossipPull:
     """Watches a sample of one lane, and warns once. It never waits for an accelerator."""
 
-    def __init__(self) -> None:
+    def __init__(self, fields: Sequence[Field], device: torch.device) -> None:
+        generator = torch.Generator().manual_seed(0)
+        shape = (SAMPLE // len(fields),)
+        places = [f.offset + torch.randint(f.numel, shape, generator=generator, device="cpu") for f in fields]
+        self._places = torch.stack(places).to(device)
         self._sent: Tensor | None = None
         self._pulls: list[Tensor] = []
         self._earlier: Tensor | None = None
-        self._in_a_row = 0
+        self._evidence = 0.0
+
+    @classmethod
+    def of(cls, lane: Lane, sender: Sender) -> GossipPull | None:
+        """Watch a lane, if it has tensors that can tell."""
+        dense = [field for field in lane.fields if sender.role(field.name) not in ("table", "head")]
+        large = [field for field in dense if field.numel >= _FEWEST_WEIGHTS]
+        if not large or sender.inner != "adam":
+            return None
+        # Different labels show most in the last layers.
+        return cls(large[-_MOST_TENSORS:], lane.live.device)
 
     @staticmethod
     def suits(plan: Plan) -> bool:
@@ -44,30 +69,31 @@ class GossipPull:
 
     def before_send(self, weights: Tensor, step: int) -> None:
         """Note the weights that leave."""
-        is_due = step % EVERY >= EVERY - WINDOW and step < LAST and self._in_a_row < 2
-        self._sent = _sample(weights) if is_due else None
+        is_due = step % EVERY >= EVERY - WINDOW and step < LAST and self._evidence < ENOUGH
+        self._sent = self._sample(weights) if is_due else None
 
     def received(self, mixed: Tensor) -> None:
         """Compare them with the result of the mixing."""
         if self._sent is None:
             return
-        self._pulls.append(_sample(mixed) - self._sent)
+        self._pulls.append(self._sample(mixed) - self._sent)
         if len(self._pulls) < WINDOW:
             return
         earlier, self._earlier = self._earlier, torch.stack(self._pulls).sum(0)
         self._pulls = []
         if earlier is not None:
-            later.read(torch.cosine_similarity(earlier, self._earlier, dim=0, eps=1e-20).view(1), self._judge)
+            later.read(torch.cosine_similarity(earlier, self._earlier, dim=1, eps=1e-20), self._judge)
 
-    def _judge(self, cosine: list[float]) -> None:
-        self._in_a_row = self._in_a_row + 1 if cosine[0] > THRESHOLD else 0
-        if self._in_a_row == 2:
+    def _judge(self, cosines: list[float]) -> None:
+        cosine = median_low(cosines)
+        self._evidence = self._evidence + cosine if cosine > THRESHOLD else 0.0
+        if self._evidence >= ENOUGH:
             warnings.warn(
                 "gossip: the ranks seem to have different data, on which gossip with Adam can end far behind DDP; use gradient "
                 "tracking, as in ReplicaStrategy(plan=plans.gradient_tracking(codec=Int8())), which sends half the bytes",
                 stacklevel=1,
             )
 
-
-def _sample(weights: Tensor) -> Tensor:
-    return weights[:: len(weights) // SAMPLE | 1].to(torch.float32, copy=True)
+    def _sample(self, weights: Tensor) -> Tensor:
+        """Return a row of weights for each watched tensor."""
+        return weights[self._places].float()

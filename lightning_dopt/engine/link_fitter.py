@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Collection
+from dataclasses import asdict
 from typing import Any
 
 import torch
@@ -17,16 +18,24 @@ from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine.build import Builder
 from lightning_dopt.engine.device_clock import DeviceClock
 from lightning_dopt.engine.sync_runner import of_parameters
+from lightning_dopt.outer import BoundedNesterov
+from lightning_dopt.plan import Plan
 from lightning_dopt.sync.apply import Delay
 from lightning_dopt.sync.ladder import FRAGMENTS, IntervalTimes, Ladder, Rung, codec_of
 from lightning_dopt.sync.schedules import Every
+from lightning_dopt.sync.short_rounds import FEWEST_REPLICAS, SHORT, ShortRounds
 
 LABEL = "fit_link"
 """Name of the shared times in the ledger."""
 _BUFFER_ROUNDS = 4
 """Rounds between two averages of the buffers. Ranks wait for these, and training does not depend on them."""
-_SETTLED_ROUNDS = 4
-"""Rounds after which the user is told that the run stays on the first rung."""
+_SETTLED_STEPS = 32
+"""Steps without evidence for another rung, after which the choice counts as settled."""
+
+
+def may_shorten(plan: Plan, world_size: int) -> bool:
+    """Return whether a plan with ``fit_link`` gains from :mod:`~lightning_dopt.sync.short_rounds`."""
+    return isinstance(plan.syncs[-1].outer, BoundedNesterov) and world_size // plan.within >= FEWEST_REPLICAS
 
 
 class _From(Every):
@@ -56,8 +65,13 @@ class LinkFitter:
         self.masked = masked
         self.runners = of_parameters(builder.runners)
         self.ladder = Ladder()
-        self.unreported_rung: Rung | None = None
-        """A rung that the user has not been told of."""
+        self.short: ShortRounds | None = None
+        """``None`` if this run never takes short rounds."""
+        # Their gain comes from the outer step, which tables do not take.
+        has_mostly_tables = any(lane.sender.mostly_tables for runner in self.runners for lane in runner.lanes)
+        if may_shorten(builder.plan, self.world.size) and not has_mostly_tables:
+            self.short = ShortRounds()
+        self._steady_steps = 0
         self.fragments_sent = 0
         """Number of fragments that have been sent."""
         self.next_step = self.ladder.rung.interval
@@ -80,13 +94,30 @@ class LinkFitter:
         """The rung of the message in flight."""
         return self._rung
 
+    @property
+    def has_settled(self) -> bool:
+        """Whether the times have spoken for the present rung for a while, and at least for a round."""
+        return self._steady_steps >= max(_SETTLED_STEPS, FRAGMENTS * self._rung.interval)
+
+    @property
+    def _chosen(self) -> Rung:
+        if self.short is not None and self.short.is_on:
+            return SHORT
+        return self.ladder.rung
+
+    @property
+    def _may_move(self) -> bool:
+        if self.short is not None and self.short.lost > 0.0:
+            return True
+        return self._rung != SHORT and self.ladder.may_move
+
     def averages_buffers(self, step: int) -> bool:
         """Whether the buffers are averaged at this step, before its send."""
         return step == self.next_step and self.fragments_sent % (_BUFFER_ROUNDS * FRAGMENTS) == 0
 
     def _set_rung(self) -> None:
-        """Give the runners the ladder's rung; the next fragment leaves at :attr:`next_step`."""
-        rung = self.ladder.rung
+        """Give the runners the chosen rung; the next fragment leaves at :attr:`next_step`."""
+        rung = self._chosen
         for k, runner in enumerate(self.runners):
             sync = copy.copy(runner.sync)
             place_in_queue = (k - self.fragments_sent) % FRAGMENTS
@@ -134,11 +165,11 @@ class LinkFitter:
             self._travel_per_bit = 0.0
             self._step_seconds = 0.0
 
-        if self.ladder.rung != rung:
+        self._steady_steps += rung.interval
+        if self._chosen != rung or self._may_move:
+            self._steady_steps = 0
+        if self._chosen != rung:
             self._set_rung()
-            self.unreported_rung = self._rung
-        elif self.fragments_sent == _SETTLED_ROUNDS * FRAGMENTS and self.ladder.index == 0:
-            self.unreported_rung = rung
 
     # ------------------------------------------------------------------ times
 
@@ -187,6 +218,8 @@ class LinkFitter:
         if times.travel > 0.0 and times.step > 0.0:
             hops = max(lane.channel.slow_hops for runner in self.runners for lane in runner.lanes)
             self.ladder.observe(times, hops, keep_zeros=bool(has_masks) or self.builder.plan.pools)
+            if self.short is not None:
+                self.short.observe(self.ladder, hops)
 
     def close(self) -> None:
         """Stop timing messages."""
@@ -202,6 +235,7 @@ class LinkFitter:
         self._travel.modelled = self._travel.take()
         return {
             "ladder": self.ladder.state_dict(),
+            "short": None if self.short is None else asdict(self.short),
             "turns": self.fragments_sent,
             "next_step": self.next_step,
             "report": self._report if isinstance(self._report, list) else None,
@@ -209,8 +243,13 @@ class LinkFitter:
             "virtual_mark": self._lap_start if self.world.clock is not None else None,
         }
 
-    def restart(self, step: int, index: int) -> None:
-        """Continue after ``step`` on the rung with this index, with nothing in flight."""
+    def restart(self, step: int, index: int, shortens: bool = True) -> None:
+        """Continue after ``step`` on the rung with this index, with nothing in flight.
+
+        Short rounds must prove themselves again. ``shortens`` says whether the run could take them so far.
+        """
+        if self.short is not None:
+            self.short = ShortRounds() if shortens else None
         self.ladder = Ladder(index)
         self.next_step = step + self.ladder.rung.interval
         self._set_rung()
@@ -218,6 +257,8 @@ class LinkFitter:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue on the saved rung; call it before the runners are loaded."""
         self.ladder = Ladder.from_state_dict(state["ladder"])
+        # A run of an earlier release continues without short rounds.
+        self.short = ShortRounds(**state["short"]) if state.get("short") else None
         self._report = state["report"]
         self.fragments_sent = int(state["turns"])
         self.next_step = int(state["next_step"])
@@ -227,6 +268,3 @@ class LinkFitter:
             self._travel.modelled = state["travel"]
             self._lap_start = state["virtual_mark"]
         self._set_rung()
-        self.unreported_rung = None
-        if self.ladder.index > 0:
-            self.unreported_rung = self._rung

@@ -17,6 +17,7 @@ from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.engine.table_steps import TableSteps
 from lightning_dopt.engine.variates.replica import ControlVariates
 from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.errors import RefusalError
@@ -62,6 +63,8 @@ class EngineState:
     """See :attr:`Sender.first_edition`."""
     is_first_pooled = False
     """Whether this run of ``pooled`` began in 0.5.0, which did not give it all defaults of ``slow_link``."""
+    scales_tables = True
+    """Whether ``Plan.scale_tables`` counts. A run that began without it continues so."""
     variates: ControlVariates | None
     """``None`` if this run cannot need any."""
     _begun: bool
@@ -80,12 +83,17 @@ class EngineState:
         raise NotImplementedError
 
     def _load_beginning(self, state: dict[str, Any]) -> None:
-        before = self._half_precision, self.first_edition
+        before = self._half_precision, self.first_edition, self._has_table_steps
         self.began = defaults.began_in(state)
         self.first_edition = self._has_editions and state.get("first_edition", True)
         self.is_first_pooled = self.plan.pools and state.get("first_pooled", True)
-        if (self._half_precision, self.first_edition) != before:
+        self.scales_tables = state.get("scales_tables", False) and type(self).scales_tables
+        if (self._half_precision, self.first_edition, self._has_table_steps) != before:
             self._replace_plan(self.plan)
+
+    @property
+    def _has_table_steps(self) -> bool:
+        return self.scales_tables and TableSteps.suit(self.plan)
 
     @property
     def _has_editions(self) -> bool:
@@ -111,6 +119,7 @@ class EngineState:
             **stamp(plan=self.plan),
             "defaults": self._defaults,
             "began": self.began,
+            "scales_tables": self.scales_tables and self.plan.scale_tables,
             "resolved": resolved.resolved(self.all_runners),
             "step": self.step,
             "begun": self._begun,
@@ -159,6 +168,7 @@ class EngineState:
             "ends": dict(self.schedule.ends),
             "defaults": self._defaults,
             "began": self.began,
+            "scales_tables": self.scales_tables and self.plan.scale_tables,
             "rounds": {runner.label: runner.rounds for runner in self.all_runners},
         }
         if self._has_editions:
@@ -167,6 +177,7 @@ class EngineState:
             state["first_pooled"] = self.is_first_pooled
         if self.fitter is not None:
             state["rung"] = self.fitter.ladder.index
+            state["shortens"] = self.fitter.short is not None
         return state
 
     def load_schedules(self, state: dict[str, Any]) -> None:
@@ -180,7 +191,7 @@ class EngineState:
         self.step = int(state["step"])
         self._load_ends(state["ends"])
         if self.fitter is not None:
-            self.fitter.restart(self.step, state.get("rung", 0))
+            self.fitter.restart(self.step, state.get("rung", 0), state.get("shortens", "rung" not in state))
         for runner in self.all_runners:
             runner.rounds = int(state["rounds"].get(runner.label, 0))
             runner.stale = runner.depends_on_anchor and runner.sync.when.begins > self.step

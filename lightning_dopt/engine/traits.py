@@ -13,6 +13,7 @@ from lightning_dopt.engine import own_steps
 from lightning_dopt.engine.inner import InnerOptimizers, before_update
 from lightning_dopt.engine.masked_gradients import MaskedGradients
 from lightning_dopt.engine.spreading import may_spread
+from lightning_dopt.engine.table_steps import TableSteps
 from lightning_dopt.engine.variates.replica import ControlVariates
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import mostly_16_bits
@@ -36,6 +37,7 @@ class ReplicaTraits:
         suits_16_bits: Whether weights of 16 bits are sent differently. Runs of early releases continue without that.
         first_edition: See :attr:`Sender.first_edition`.
         may_step: Whether the runtime can take own outer steps.
+        scales_tables: Whether the run may have :class:`TableSteps`. The runtime tells :attr:`tables` the number of replicas.
     """
 
     def __init__(
@@ -46,6 +48,7 @@ class ReplicaTraits:
         suits_16_bits: bool = True,
         first_edition: bool = False,
         may_step: bool = True,
+        scales_tables: bool = True,
     ) -> None:
         self.plan = plan
         self.inner = inner
@@ -63,16 +66,21 @@ class ReplicaTraits:
         rule = next((sync.outer for sync in plan if isinstance(sync.outer, Pooled)), None)
         self.gradients = None if rule is None else GradientSums(rule, found.roles)
         self._hooks = ExitStack()
-        self.follow(inner.parameters, inner.optimizers)
+        self.tables = TableSteps()
+        self._scales_tables = scales_tables and TableSteps.suit(plan)
         self._found = found._replace(
             without_rate=self.without_rate,
             first_edition=first_edition,
             may_step=self.may_step,
             gradients=self.gradients,
+            scaled_tables=self.tables.names,
         )
+        self.follow(inner.parameters, inner.optimizers)
 
     def follow(self, parameters: Mapping[str, Tensor], optimizers: Sequence[Optimizer]) -> None:
-        """In pooled rounds, take the gradients of these parameters from these optimizers until :meth:`close`."""
+        """Act on the steps of these optimizers until :meth:`close`: scale those of tables, or pool the gradients."""
+        if self._scales_tables:
+            self.tables.follow(self._tables_among(parameters), optimizers)
         if self.gradients is None:
             return
         if not (optimizers or all(parameter.is_meta for parameter in parameters.values())):
@@ -83,6 +91,12 @@ class ReplicaTraits:
         for optimizer in stepping:
             self._hooks.enter_context(before_update(optimizer, self.gradients.take))
             self._hooks.enter_context(optimizer.register_step_post_hook(self.gradients.give_back))
+
+    def _tables_among(self, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        # The rule's own roles may match weights that a hosted run has unfrozen since the start.
+        shapes = {name: parameter.shape for name, parameter in parameters.items()}
+        sender = self.plan.syncs[-1].sender(self._found._replace(shapes=shapes))
+        return {name: parameter for name, parameter in parameters.items() if sender.role(name) == "table"}
 
     def control_variates(self, obstacle: str = "") -> ControlVariates | None:
         """Create the control variates of this replica, if it may need any; see :meth:`ControlVariates.of`."""
@@ -136,6 +150,7 @@ class ReplicaTraits:
     def close(self) -> None:
         """Remove all hooks."""
         self._hooks.close()
+        self.tables.close()
         if self.masks is not None:
             self.masks.close()
 

@@ -8,9 +8,8 @@ In each round, for each tensor::
     shared  -= mean(messages) + momentum * velocity
 
 So a change that repeats in every round moves the shared model by *gain* times itself. A gain of 1 is plain averaging.
-Embedding tables take a simpler step, without momentum::
-
-    shared  -= table_gain * mean(changes)
+Embedding tables take the plain mean of the changes, without momentum. Their inner steps are longer instead, see
+:mod:`lightning_dopt.engine.table_steps`.
 
 A long round would leave most steps without this treatment. Each replica then also takes outer steps of its own, about four
 in a round, and its message is not orthogonalized again::
@@ -57,9 +56,8 @@ class BoundedNesterov(Nesterov):
         momentum: Outer momentum after the ramp, for two replicas, in (0, 1).
         bound: The largest norm, as the root mean square over a tensor's rows, up to which a change is amplified. A row of a
             newly initialized layer has a norm of about 1. ``None`` amplifies changes of any size.
-        table_gain: The gain of tables, unless the inner optimizer is SGD. A rare row moves on only one of two replicas, so the
-            mean halves its step. Adam makes up for a factor of sqrt(2), since a replica sees the row half as often as DDP does.
-            This gain makes up for the rest.
+        table_gain: The gain of the tables that ``scale_tables`` leaves out, unless the inner optimizer is SGD. Any other value
+            than the default applies to all tables, in place of ``scale_tables``.
         head_gain: The largest gain of heads after the ramp. Most tokens are in no batch, and a large gain amplifies the noise in
             their rows.
         ramp: Rounds in which the momentum rises from 0. An empty momentum would slow down a short run.
@@ -130,8 +128,6 @@ class BoundedNesterov(Nesterov):
         lr = self._learning_rate(sender.inner, message)
         # Each own step has kept within the bound, and such steps add up like noise.
         room = math.sqrt(message.steps / self.round_steps) if has_own_steps else 1.0
-        # The steps of SGD are linear in the gradients, so their mean needs no correction.
-        table_gain = 1.0 if sender.inner == "sgd" else self.table_gain
 
         # The outer optimizer multiplies a message by lr. Its momentum adds a factor of 1 / (1 - momentum) over many rounds,
         # or of 1 + momentum if it is cleared before each step. These scales cancel that.
@@ -149,7 +145,7 @@ class BoundedNesterov(Nesterov):
                 gain = min(gain, _between(first_gain, self.head_gain, progress))
             with stacks.stacked([changes[name] for name in names]) as stack:
                 if role == "table":
-                    stack.mul_(table_gain * table_scale)
+                    stack.mul_(self._table_gain(names[0], sender) * table_scale)
                 else:
                     stack.mul_(self._bounded(gain, stack, role, room) * scale)
 
@@ -172,8 +168,8 @@ class BoundedNesterov(Nesterov):
         self.own_steps([name], change[None], sender, step, period, peaks)
 
     def own_kind(self, name: str, sender: Sender) -> tuple[object, ...]:
-        """Return all that :meth:`own_steps` takes from the name of a tensor."""
-        return sender.role(name), name in sender.masked, self._first_gain(name, sender)
+        """Return all that :meth:`shape` and :meth:`own_steps` take from the name of a tensor."""
+        return sender.role(name), name in sender.masked, self._first_gain(name, sender), self._table_gain(name, sender)
 
     def own_steps(
         self, names: Sequence[str], changes: Tensor, sender: Sender, step: int, period: int, peaks: Peaks
@@ -203,6 +199,12 @@ class BoundedNesterov(Nesterov):
         if "lora_" in name and not sender.first_edition:
             return self.adapter_gain
         return self.first_gain
+
+    def _table_gain(self, name: str, sender: Sender) -> float:
+        # The steps of SGD are linear in the gradients, so their mean needs no correction.
+        if sender.inner == "sgd" or name in sender.scaled_tables:
+            return 1.0
+        return self.table_gain
 
     def _orthogonalize(self, changes: Mapping[str, Tensor], sender: Sender, share: float) -> None:
         """Make the singular values of each matrix about equal, which restores the directions that a mean shrinks."""

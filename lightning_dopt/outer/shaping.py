@@ -39,6 +39,8 @@ class Sender(NamedTuple):
     """Whether its runtime lets it take outer steps of its own between two messages."""
     gradients: GradientSums | None = None
     """What it sends in place of changes, in pooled rounds."""
+    scaled_tables: Collection[str] = ()
+    """Names of the tables with inner steps that already make up for the averaging."""
 
     @classmethod
     def of(

@@ -57,6 +57,8 @@ def gossip(
     order: Order | None = None,
     sync_every: int = 1,
     rounds: int = 1,
+    *,
+    scale_tables: bool = True,
 ) -> Plan:
     """Decentralized SGD (D-PSGD): average the weights with the neighbors in every step, ``x_i <- sum_j W_ij x_j``.
 
@@ -77,6 +79,7 @@ def gossip(
             during the forward and backward pass). ``None`` means ``"atc"``, or ``"awc"`` with EXTRA.
         sync_every: Optimizer steps between exchanges (DFedAvg).
         rounds: Gossip exchanges in a row (multi-gossip).
+        scale_tables: Whether embedding tables get longer steps of Adam, which makes up for the averaging of replicas.
 
     Raises:
         ValueError: an unknown correction or order, or one that does not fit the other arguments.
@@ -114,7 +117,7 @@ def gossip(
         combine=Mixing() if rounds == 1 else Repeated(rounds),
         apply=Blocking(order=order or ("awc" if isinstance(made, Extra) else "atc")),
     )
-    return Plan([*extra, mix], [made] if made is not None else [])
+    return Plan([*extra, mix], [made] if made is not None else [], scale_tables=scale_tables)
 
 
 def correction_by_name(correction: CorrectionName | Correction) -> Correction | None:

@@ -33,6 +33,7 @@ def slow_link(
     codec: OrName[Codec] | None = None,
     within: int = 1,
     outer: Outer | None = None,
+    scale_tables: bool = True,
     **earlier: Any,
 ) -> Plan:
     """The first choice over a slow link: local updates at DDP's learning rate, in rounds that fit the link by themselves.
@@ -61,6 +62,7 @@ def slow_link(
             every step, and only the rounds use the slow links. With 1 every rank is a separate replica.
         outer: The rule, if not ``BoundedNesterov()``. It has the constants, and overrides for the roles of parameters and the
             kind of the inner optimizer.
+        scale_tables: Whether embedding tables get longer steps of Adam, which makes up for the averaging of replicas.
         **earlier: ``outer_lr`` and ``outer_momentum``.
 
     Raises:
@@ -111,7 +113,7 @@ def slow_link(
             isotropic=streaming is None and not pools,
         )
         syncs.append(sync)
-    return Plan(syncs, fit_link=not fixed and streaming is None).across_machines(within)
+    return Plan(syncs, fit_link=not fixed and streaming is None, scale_tables=scale_tables).across_machines(within)
 
 
 def _fragments_and_delay(sync_every: int, fragments: int | None, overlap: int | None) -> tuple[int, int]:

@@ -24,7 +24,7 @@ from lightning_dopt.outer import pooled
 from lightning_dopt_command.store import log
 from lightning_dopt_command.store.log import Offer
 
-from . import added
+from . import added, closing
 from .alone import Alone, Apart
 from .anchors import Anchor
 from .fragments import FlatFragment
@@ -74,6 +74,13 @@ class Mode(ABC):
     @abstractmethod
     def model_id(self) -> str:
         """A text that changes whenever :attr:`anchors` do."""
+
+    @property
+    def replicas(self) -> int:
+        """The effective number of sites in its last round."""
+        if not self.is_online:
+            return 1
+        return closing.replicas(self.history.head.counted)
 
     @abstractmethod
     def unchanging(self) -> AbstractAsyncContextManager[Any]:

@@ -58,6 +58,10 @@ class Rules:
     returns_together: bool
     """Whether a record takes all sites that return, and epochs leave out the work that they have lost."""
 
+    # From format 6 on:
+    scales_tables: bool
+    """Whether ``Plan.scale_tables`` counts."""
+
     @classmethod
     def of(cls, run_format: int, options: SiteOptions) -> Rules:
         """Return the rules for a site with these options."""
@@ -87,4 +91,5 @@ class Rules:
             checks_itself=run_format >= 4 and has_launcher,
             shares_evaluations=run_format >= 4 and has_launcher,
             returns_together=run_format >= 5,
+            scales_tables=run_format >= 6,
         )

@@ -42,6 +42,7 @@ class GossipStrategy(ReplicaStrategy):
         sync_every: Optimizer steps between two averages, at least 1.
         rounds: Exchanges with neighbors per average, at least 1; more bring replicas closer together and send more.
         within: The ranks of a replica, or ``"auto"`` for the devices of a node; ``None`` is ``"auto"`` without a topology.
+        scale_tables: Whether embedding tables get longer steps of Adam, which makes up for the averaging of replicas.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``.
 
     See :func:`lightning_dopt.plans.gossip` for the sources.
@@ -57,9 +58,11 @@ class GossipStrategy(ReplicaStrategy):
         rounds: int = 1,
         *,
         within: int | Literal["auto"] | None = None,
+        scale_tables: bool = True,
         **options: Unpack[OptionsButWithin],
     ) -> None:
-        plan = plans.gossip(topology, codec, correction, None if order == "auto" else order, sync_every, rounds)
+        fixed_order = None if order == "auto" else order
+        plan = plans.gossip(topology, codec, correction, fixed_order, sync_every, rounds, scale_tables=scale_tables)
         # A topology counts the ranks that the user has in mind, so it gets none of the defaults for machines.
         defaults = defaults_of("gossip" if topology is None and within != 1 else plan)
         if within is None:

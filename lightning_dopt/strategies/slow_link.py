@@ -22,7 +22,18 @@ from lightning_dopt.strategies.base.keywords import (
 from lightning_dopt.strategies.base.replicas import SLOW_LINK
 from lightning_dopt.strategies.replica import ReplicaStrategy
 
-_OF_THE_PLAN = ("sync_every", "fragments", "overlap", "bits", "codec", "lr", "outer", "outer_lr", "outer_momentum")
+_OF_THE_PLAN = (
+    "sync_every",
+    "fragments",
+    "overlap",
+    "bits",
+    "codec",
+    "lr",
+    "outer",
+    "outer_lr",
+    "outer_momentum",
+    "scale_tables",
+)
 _ABSENT = None
 """The default of ``options.pop``. With a literal there, jsonargparse would write the option into every saved configuration."""
 
@@ -54,6 +65,7 @@ class SlowLinkStrategy(ReplicaStrategy):
             every step, and only the rounds use the slow links. 1 makes every rank a replica of its own. ``"auto"``
             means the devices of a node if there are several nodes, and 1 otherwise.
         outer: The rule, if not ``BoundedNesterov()``: its constants, the roles of parameters, the kind of the optimizer.
+        scale_tables: Whether embedding tables get longer steps of Adam, which makes up for the averaging of replicas.
         evaluate: The model that is validated; see :class:`ReplicaStrategy`.
         offload: Whether the state of rounds is kept in main memory; see :class:`ReplicaStrategy`.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``; ``outer_lr`` and ``outer_momentum``, which select the rule
@@ -88,6 +100,7 @@ class SlowLinkStrategy(ReplicaStrategy):
         codec: OrName[Codec] | None = None,
         within: int | Literal["auto"] = SLOW_LINK.within,
         outer: Outer | None = None,
+        scale_tables: bool = True,
         evaluate: Literal["auto", "consensus", "anchor", "local"] = SLOW_LINK.evaluate,
         offload: Offload = SLOW_LINK.offload,
         **options: Unpack[SlowLinkOptions],
@@ -102,6 +115,7 @@ class SlowLinkStrategy(ReplicaStrategy):
             bits=bits,
             codec=codec,
             outer=outer,
+            scale_tables=scale_tables,
             outer_lr=outer_lr,
             outer_momentum=outer_momentum,
         )
@@ -168,7 +182,7 @@ class PooledStrategy(SlowLinkStrategy):
     See :func:`lightning_dopt.plans.pooled` for the method and its sources.
     """
 
-    _fixed_options = ("outer", "outer_lr", "outer_momentum")
+    _fixed_options = ("outer", "outer_lr", "outer_momentum", "scale_tables")
 
     def __init__(
         self,

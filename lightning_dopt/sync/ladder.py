@@ -173,6 +173,11 @@ class Ladder:
         """The present rung."""
         return RUNGS[self.index]
 
+    @property
+    def may_move(self) -> bool:
+        """Whether it is gathering evidence for another rung."""
+        return bool(self.better) or any(index > self.index for index in self.wanted)
+
     def observe(self, times: IntervalTimes, hops: int = 1, keep_zeros: bool = False, latency: float = 0.0) -> None:
         """Take the times of an interval, and move if it is time.
 

@@ -42,6 +42,7 @@ Format 3 has added what makes a script mean the same on all machines, the usual 
 Format 4 has added the data of an offer, by which it is weighed, the notes of features, a key for hashes of samples and texts,
 and means of four bits, which the best-connected sites compute.
 Format 5 has added records with which several sites return.
+Format 6 stores the same, and its sites scale the steps of embedding tables.
 Runs of earlier formats keep their length and their rules.
 """
 
@@ -61,7 +62,7 @@ from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.store.calendar import Calendar, LoopReport
 from lightning_dopt_command.store.client import Checksum, Client, DamagedError, Seal
 
-FORMAT = 5
+FORMAT = 6
 RUN, MODEL, STOP, CONSTANTS, LEFT = "run.json", "model.json", "stop", "constants", ".left"
 ALIVE, ENDED, FOUNDER = "alive", "ended", "founder"
 ALONE, ALONE_PARTS = "alone", "alone-parts"

@@ -20,11 +20,13 @@ from lightning_dopt.compress.base import Codec, Shape
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.packing import Packing
 from lightning_dopt.engine.forecast.cost import Shapes
+from lightning_dopt.engine.link_fitter import may_shorten
 from lightning_dopt.flat.slots import FlatTensors, buckets
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.apply import Delay
-from lightning_dopt.sync.ladder import BITS, FRAGMENTS, RUNGS, IntervalTimes, Rung, codec_of, excess
+from lightning_dopt.sync.ladder import BITS, FRAGMENTS, RUNGS, UP, IntervalTimes, Rung, codec_of, excess
 from lightning_dopt.sync.schedules import Every
+from lightning_dopt.sync.short_rounds import SHORT, saving
 from lightning_dopt.sync.transport import TwoPhase, choose, sums
 from lightning_dopt.sync.what import Fragment
 from lightning_dopt.topology import Hierarchical, Topology
@@ -83,7 +85,7 @@ def closed_form(
         step_seconds = max(step_seconds)
     step = float(step_seconds)
     if plan.fit_link and n > 1:
-        rung = settled(plan, n, shapes, common, step)
+        rung = settled(plan, n, shapes, common, step, shortens=may_shorten(plan, n))
         if rung is None:
             return None
         return closed_form(on_rung(plan, rung), n, shapes, link, step_seconds)
@@ -112,7 +114,16 @@ def closed_form(
     return ClosedForm(nbytes.max().item(), max(step + waiting, busy))
 
 
-def settled(plan: Plan, n: int, shapes: Shapes, link: Link, step_seconds: float, encoding: float = 0.0) -> Rung | None:
+def settled(
+    plan: Plan,
+    n: int,
+    shapes: Shapes,
+    link: Link,
+    step_seconds: float,
+    encoding: float = 0.0,
+    *,
+    shortens: bool = False,
+) -> Rung | None:
     """Return the best rung that fits a plan with ``fit_link`` behind a steady link; ``None`` where there is no simple formula.
 
     Args:
@@ -122,6 +133,7 @@ def settled(plan: Plan, n: int, shapes: Shapes, link: Link, step_seconds: float,
         link: Speed of the slowest link.
         step_seconds: Seconds of one inner step; with 0 nothing is measured, and the first rung stays.
         encoding: Seconds to form, pack and apply the message of one fragment.
+        shortens: Whether :mod:`~lightning_dopt.sync.short_rounds` may replace that rung.
     """
     if not step_seconds:
         return RUNGS[0]
@@ -139,7 +151,8 @@ def settled(plan: Plan, n: int, shapes: Shapes, link: Link, step_seconds: float,
         phases = slowest_phases[rung.bits]
         times = IntervalTimes(sum(phases) / rung.bits, step_seconds, encoding)
         if excess(rung, times, hops=len(phases)) <= 0.0:
-            return rung
+            is_faster = rung.bits == SHORT.bits and saving(rung, times, len(phases), UP) > 0.0
+            return SHORT if shortens and is_faster else rung
     return rungs[-1]
 
 

@@ -25,9 +25,8 @@ from lightning_dopt.engine.placement import Offload
 from lightning_dopt.engine.unstepped import UnsteppedWeights, without_optimizer
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import pinned_parameters
-from lightning_dopt.lightning import LightningModule, _private, rank_zero_info, rank_zero_warn
+from lightning_dopt.lightning import LightningModule, _private, rank_zero_info
 from lightning_dopt.outer import roles_of
-from lightning_dopt.outer.pooled import long_rounds_warning
 from lightning_dopt.plan import Plan
 from lightning_dopt.processes import rendezvous
 from lightning_dopt.processes.speeds import Speeds
@@ -35,13 +34,13 @@ from lightning_dopt.strategies.base import checks
 from lightning_dopt.strategies.base.clipping import clips_for
 from lightning_dopt.strategies.base.loop import Loop, TrainerLoop
 from lightning_dopt.strategies.base.meter import Meter
+from lightning_dopt.strategies.base.method_notices import MethodNotices
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex, parameters_of
 from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.base.safety_net import SafetyNet
 from lightning_dopt.strategies.base.two_passes import check_two_passes, first_pass, second_pass
 from lightning_dopt.strategies.base.weight_copies import CopiesOfWeights
 from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
-from lightning_dopt.sync import payoff
 
 
 class LoopDriver:
@@ -88,6 +87,7 @@ class LoopDriver:
         self._stepping: int | None = None
         """The index of the optimizer that steps next, until its gradients are synchronized."""
         self._has_warned_of_silence = False
+        self._notices = MethodNotices()
         self._plan = plan
         self.toggled: set[int] = set()
         """The identities of the weights that ``training_step`` freezes and unfreezes by itself. They count as trainable."""
@@ -404,7 +404,6 @@ class LoopDriver:
         if notice is not None:
             engine.placement.notice = None
             say(f"[rank {engine.world.rank}] {notice}")
-        name = "pooled" if engine.plan.pools else "slow_link"
         if engine.traits.gradients is not None and not self._has_told_of_pooling:
             self._has_told_of_pooling = True
             rank_zero_info(engine.traits.gradients.notice)
@@ -413,18 +412,7 @@ class LoopDriver:
             self._has_told_of_variates = True
             if engine.world.rank == 0:
                 rank_zero_info(f"slow_link, step {engine.step}: {variates.notice}")
-        if engine.fitter is not None and engine.fitter.unreported_rung is not None:
-            rung = engine.fitter.unreported_rung
-            engine.fitter.unreported_rung = None
-            options = ", ".join(f"{name}={value}" for name, value in rung.options.items())
-            rank_zero_info(
-                f"{name}: {rung} fit the link and the device at step {engine.step}; to pin them give {options}"
-            )
-            machines = engine.world.size // (engine.fitter.runners[0].sync.topology.site_size or 1)
-            if engine.plan.pools and (line := long_rounds_warning(rung.options["sync_every"])):
-                rank_zero_warn(line)
-            elif line := payoff.warning(machines, rung.options["sync_every"]):
-                rank_zero_info(f"slow_link: {line}")
+        self._notices.after_syncs(engine)
 
     def _begin_to_communicate(self) -> None:
         self._has_communicated = True
@@ -440,6 +428,7 @@ class LoopDriver:
             as_it_is: Whether the weights must not move again, so that messages in flight are only waited for.
         """
         self.warn_of_silence()
+        self._notices.finish(self.engine)
         self.net.finish()
         if as_it_is:
             later.flush()

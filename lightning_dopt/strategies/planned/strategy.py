@@ -351,6 +351,7 @@ class PlannedStrategy(ReplicaStrategy):
         engine = self.engine
         assert engine is not None
         beginning = {"began": old.began, "first_edition": old.first_edition, "first_pooled": False}
+        beginning["scales_tables"] = old.scales_tables
         engine.load_schedules({"step": old.step, "ends": {}, "rounds": {}, **beginning})
         self._fit_signals_to_plan()
         if self.evaluate != "local":

@@ -37,6 +37,7 @@ class ElasticEngine(Engine):
     """
 
     shares_start = False  # members get their start from the quorum
+    scales_tables = False  # the engine does not know the members of the next round
 
     def after_step(self) -> Comm[None]:
         """Count the step."""

@@ -15,6 +15,7 @@ from lightning_dopt.strategies.machine.features.metrics import MetricSharing
 from lightning_dopt.strategies.machine.features.placement import StatePlacement
 from lightning_dopt.strategies.machine.features.reporter import StatusReports
 from lightning_dopt.strategies.machine.features.self_check import SelfCheck
+from lightning_dopt.strategies.machine.features.tables import ScaledTables
 from lightning_dopt.strategies.machine.features.variates import Variates
 from lightning_dopt.strategies.machine.features.whole_model import WholeModel
 
@@ -25,6 +26,7 @@ FEATURES: dict[type[Feature], Callable[[Rules], bool]] = {
     RunCalendar: lambda rules: rules.has_calendar,
     WholeModel: lambda rules: rules.shares_whole_model,
     Variates: lambda rules: True,
+    ScaledTables: lambda rules: rules.scales_tables,  # after WholeModel, which may replace the traits
     MetricSharing: lambda rules: rules.shares_metrics,
     SelfCheck: lambda rules: rules.checks_itself,
     StatusReports: lambda rules: True,
