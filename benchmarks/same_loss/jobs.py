@@ -36,6 +36,7 @@ class Job:
         beta2: The decay of its second moment.
         most_steps: A run that needs more has failed.
         validate_every: Steps between two validations, without accumulation.
+        mostly_tables: Whether most weights lie in embedding tables, which a forecast cannot see from their shapes.
     """
 
     title: str
@@ -49,6 +50,13 @@ class Job:
     beta2: float = 0.95
     most_steps: int = 1200
     validate_every: int = 24
+    mostly_tables: bool = False
+
+
+@functools.cache
+def shapes_of(job: Job) -> dict[str, tuple[int, ...]]:
+    """Return the shapes of the trained weights."""
+    return {name: tuple(weight.shape) for name, weight in job.model().named_parameters() if weight.requires_grad}
 
 
 class Module(L.LightningModule):
@@ -148,5 +156,6 @@ JOBS = {
         powersgd_ranks=(1, 2, 4),
         weight_decay=0.01,
         beta2=0.999,
+        mostly_tables=True,
     ),
 }

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import functools
-import json
 import math
 import time
 import warnings
 from dataclasses import dataclass
-from typing import Any
 
 import lightning_dopt as dopt
 from benchmarks import tables
 from benchmarks.same_loss.jobs import JOBS, MACHINES, Data, Job, Module
+from benchmarks.support import whole_runs
 from benchmarks.support.search import best_rate
 from lightning_dopt.comparison import TuningWarning
 
@@ -88,24 +87,17 @@ def search(job: Job, setting: Setting) -> dict[float, float]:
     return tried
 
 
-def stored() -> dict[str, Any]:
-    """Return the results by ``"job: setting"``."""
-    return json.loads(FILE.read_text()) if FILE.exists() else {}
-
-
 def measure(name: str, setting: Setting) -> None:
     """Choose the learning rate of a setting on a job, run it with the other seeds, and store the result."""
     began = time.process_time()
     job = JOBS[name]
     if setting.has_lr_of_ddp:
         tried = {}
-        lr = stored()[f"{name}: ddp"]["lr"]
+        lr = whole_runs.read(FILE)[f"{name}: ddp"]["lr"]
     else:
         tried = search(job, setting)
         lr = min(tried, key=tried.__getitem__)
     steps, losses = zip(*(train(job, setting, lr, seed, job.most_steps) for seed in SEEDS), strict=True)
     key = f"{name}: {setting.name}"
-    results = stored() | {key: {"lr": lr, "steps": steps, "tried": tried, "losses": losses}}
-    lines = [f" {json.dumps(each)}: {json.dumps(results[each])}" for each in sorted(results)]
-    FILE.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    whole_runs.keep(FILE, {key: {"lr": lr, "steps": steps, "tried": tried, "losses": losses}})
     print(f"{key}: {steps} steps at lr={lr:g} ({time.process_time() - began:.0f} s)", flush=True)

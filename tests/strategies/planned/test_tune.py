@@ -54,6 +54,15 @@ def test_known_cases(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("model", "steps"), [(SMALL, 250), (LARGE, 10_000)])
+def test_if_ddp_waits_the_choice_is_slow_link(model: Any, steps: int) -> None:
+    """On the links of docs/measurements/same_loss.md, and on a faster one."""
+    mbit = 32e-6 * sum(map(math.prod, model.values()))
+    chosen = [choose(4, model, steps, Link(mbit / seconds), 1.0).best.method for seconds in (0.05, 1, 4, 16)]
+    assert chosen == ["ddp", "slow_link", "slow_link", "slow_link"]
+
+
+@pytest.mark.slow
 def test_a_faster_link_is_never_worse() -> None:
     """Preferences for DDP, for fewer bytes and against one bit cost at most 12 %."""
     links = [Link(mbit, 5) for mbit in (0.2, 1, 5, 20, 100, 1000, 10_000)]

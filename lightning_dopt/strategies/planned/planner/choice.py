@@ -174,14 +174,19 @@ def _too_large(each: Candidate, run: Workload) -> str | None:
 
 
 def _fastest(candidates: list[Candidate]) -> Candidate:
-    """DDP unless another method is clearly faster. Otherwise, of those within 2 % of the fastest, the one that sends least.
+    """DDP unless another method is clearly faster, and then likewise ``slow_link`` where it may save steps.
 
+    Otherwise, of those within 2 % of the fastest, the one that sends least.
     Streaming DiLoCo in one bit must be clearly faster, too: less is known of what it loses.
     """
     clearly = [each for each in candidates if each.expected_seconds <= WORTH * candidates[0].expected_seconds]
+    ddp = [each for each in clearly if each.method == "ddp"]
+    saving_steps = [each for each in clearly if each.loss is not None and each.loss.low < 0]
+    if advised := ddp or saving_steps:
+        return advised[0]
     proven = [each for each in clearly if each.options.get("codec") != "sign"] or clearly
     near = [each for each in proven if each.expected_seconds <= 1.02 * proven[0].expected_seconds]
-    return next((each for each in clearly if each.method == "ddp"), min(near, key=lambda each: each.total_bytes))
+    return min(near, key=lambda each: each.total_bytes)
 
 
 def _closest(candidates: list[Candidate], run: Workload) -> Candidate:

@@ -21,6 +21,7 @@ from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import shared_model
 from lightning_dopt.engine.forecast import Forecast, forecast
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form, settled
+from lightning_dopt.engine.link_fitter import may_shorten
 from lightning_dopt.flat.slots import Field, Lane, buckets
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.ladder import FRAGMENTS, Rung
@@ -229,7 +230,9 @@ def slow_link_rung(run: Workload, within: int = 1) -> Rung:
     """Return the rounds and bits on which ``slow_link`` settles in a run. A site counts as one rank."""
     link = run.link if within > 1 else _shared_link(run)
     encoding = _encoding("slow_link", {}, run) / FRAGMENTS
-    rung = settled(plans.slow_link(), run.n // within, run.coarse, link, run.step_seconds, encoding)
+    plan = plans.slow_link()
+    replicas = run.n // within
+    rung = settled(plan, replicas, run.coarse, link, run.step_seconds, encoding, shortens=may_shorten(plan, replicas))
     assert rung is not None
     return rung
 
@@ -240,7 +243,8 @@ def _loss(method: str, options: Options, run: Workload) -> Loss | None:
     replicas = run.n // int(options.get("within", 1))
     every, overlap = int(options.get("sync_every", run.steps)), overlap_of(method, options)
     if method == "slow_link":
-        return evidence.slow_link(replicas, run.count, run.steps, every, int(options.get("bits", 4)))
+        bits = int(options.get("bits", 4))
+        return evidence.slow_link(replicas, run.count, run.steps, every, bits, pretrained=run.pretrained)
     if run.pretrained:
         return evidence.fine_tuning(method, replicas, run.count, run.steps, every)
     pictures = any(len(shape) == 4 for shape in run.parameters.values())  # of a 2D convolution

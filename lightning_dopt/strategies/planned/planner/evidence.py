@@ -129,6 +129,11 @@ PER_STEP = Measured(0.0, 0.1, 0.25, "`benchmarks.second_machine`, `benchmarks.st
 PER_LATE_STEP = Measured(0.0, 1.2, 2.5, "an estimate from trials with byte GPTs; no benchmark repeats them")
 """The same for each further step."""
 
+FEWEST_STEPS = 0.7
+"""The share of DDP's steps that ``slow_link`` needs at best from random weights: ``python -m benchmarks.same_loss``."""
+_GAINING_ROUND, _MEASURED_REPLICAS = 16, 8
+"""The longest round and the most replicas with which it has ended below DDP: ``python -m benchmarks.second_machine``."""
+
 _UNSEEN = 0.005
 """What ``slow_link`` may lose in a job that is unlike the measured ones."""
 
@@ -171,7 +176,7 @@ def fine_tuning(method: str, n: int, parameters: int, steps: int, sync_every: in
     return Loss(low, likely + many.likely - two.likely, high + many.high)
 
 
-def slow_link(n: int, parameters: int, steps: int, sync_every: int, bits: int) -> Loss | None:
+def slow_link(n: int, parameters: int, steps: int, sync_every: int, bits: int, *, pretrained: bool = False) -> Loss | None:
     """Loss of ``slow_link`` relative to DDP, from random or from trained weights.
 
     It was measured on small models with up to eight replicas. More replicas add what they add to DiLoCo, and the upper end allows
@@ -183,6 +188,7 @@ def slow_link(n: int, parameters: int, steps: int, sync_every: int, bits: int) -
         steps: Optimizer steps of the run.
         sync_every: Steps per round.
         bits: Bits per parameter.
+        pretrained: Whether the run fine-tunes. The outer step has saved no steps then.
 
     Returns:
         ``None`` for more than :data:`MOST_RANKS` replicas.
@@ -192,7 +198,9 @@ def slow_link(n: int, parameters: int, steps: int, sync_every: int, bits: int) -
     length = sync_every * (1.5 if bits == 1 else 1.0)
     early, late = min(length, 24) / steps, max(0.0, length - 24) / steps
     low, likely, high = (a * early + b * late for a, b in zip(PER_STEP.range, PER_LATE_STEP.range, strict=True))
-    many, measured = _in_long_runs(n, parameters), _in_long_runs(min(n, 8), parameters)
+    many, measured = _in_long_runs(n, parameters), _in_long_runs(min(n, _MEASURED_REPLICAS), parameters)
+    if not pretrained and sync_every <= _GAINING_ROUND and n <= _MEASURED_REPLICAS:
+        low = FEWEST_STEPS ** exponent(steps).high - 1
     return Loss(low, likely + many.likely - measured.likely + _UNSEEN, high + many.high + 2 * _UNSEEN)
 
 

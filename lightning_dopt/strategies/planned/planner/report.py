@@ -164,7 +164,7 @@ def _cells(candidate: Candidate) -> str:
     if loss is None:
         return _row(_label(candidate), *cost, "not measured", "not known")
     low, _, high = candidate.seconds_to_loss()
-    percent = "0" if loss.high == 0 else f"+{100 * loss.low:.1f} to {100 * loss.high:.1f} %"
+    percent = "0" if loss.high == 0 else f"{100 * loss.low:+.1f} to {100 * loss.high:.1f} %"
     return _row(_label(candidate), *cost, percent, _span(low, high))
 
 
