@@ -26,7 +26,7 @@ errors _utils/checks _utils/docstrings _utils/names _utils/patch _utils/part _ut
 checkpoints/format _earlier _utils/random
 _utils/tensors _utils/probe _utils/later _utils/memory _utils files tools
 comm topology sync flat compress optim outer sync/apply combine sync/transport
-sync/ladder corrections sync/checks sync/two_levels plan sync/elastic_checks plans
+sync/ladder sync/short_rounds corrections sync/checks sync/two_levels plan sync/elastic_checks plans
 engine engine/simulate engine/forecast sites privacy/audit lowrank pretrained
 lightning data
 checkpoints processes strategies/base strategies/replica

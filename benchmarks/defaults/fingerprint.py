@@ -10,7 +10,7 @@ import torch
 
 import lightning_dopt as dopt
 from lightning_dopt.engine.simulate import Replica
-from lightning_dopt.sync import ladder
+from lightning_dopt.sync import ladder, short_rounds
 from lightning_dopt.sync.ladder import Rung
 
 Fingerprint = dict[str, Any]
@@ -24,11 +24,12 @@ CASES: dict[str, dict[str, Any]] = {
     "SGD": {"rung": Rung(2, 4), "optimizer": torch.optim.SGD},
     "four ranks": {"rung": Rung(2, 4), "ranks": 4},
     "different data": {"rung": Rung(2, 4), "difference": 3.0},
+    "a table": {"rung": Rung(2, 4), "ranks": 4, "roles": {"layer": "table"}},
 }
 
 
 def distances(
-    rung: Rung, optimizer: Any = torch.optim.Adam, ranks: int = 2, difference: float = 0.0
+    rung: Rung, optimizer: Any = torch.optim.Adam, ranks: int = 2, difference: float = 0.0, roles: Any = None
 ) -> dict[str, float]:
     """Return how far each tensor moves. The gradients do not depend on the weights, so rounding errors do not grow."""
     generator = torch.Generator().manual_seed(0)
@@ -43,7 +44,7 @@ def distances(
         for name, noise in draw().items():
             replica[name].grad = common[name] + difference * own[rank][name] + 2 * noise
 
-    plan = dopt.plans.slow_link(**rung.options)
+    plan = dopt.plans.slow_link(**rung.options, outer=dopt.outer.BoundedNesterov(roles=roles))
     run = dopt.Simulation(plan, ranks, lambda _: start, backward, lambda weights: optimizer(weights, lr=1e-3))
     run.run(STEPS).finish()
     return {name: float((run.stacked(name).mean(0) - start[name]).norm()) for name in SHAPES}
@@ -57,6 +58,8 @@ def take() -> Fingerprint:
         found[name] = repr(getattr(rule, name))
     for name in ("FRAGMENTS", "INTERVALS", "BITS", "WAITING", "ENCODING", "LONGEST_FOR_DEVICE"):
         found[name] = repr(getattr(ladder, name))
+    for name in ("SAVED_STEPS", "FEWEST_REPLICAS"):
+        found[name] = repr(getattr(short_rounds, name))
     for case, options in CASES.items():
         for name, distance in distances(**options).items():
             found[f"{case}, {name}"] = round(distance, 4)

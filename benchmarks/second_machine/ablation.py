@@ -62,7 +62,7 @@ CASES = [
     Case("regression", {"own_bound": 1.0}, Rung(4, 4, early=True)),
     Case("denoiser", {"own_bound": 1.0}, Rung(4, 4, early=True)),
     Case("ratings", {"roles": {"*": "other"}}),
-    Case("ratings", {"table_gain": 1.0}),
+    Case("ratings", {"scale_tables": False}),
     Case("small_gpt", None),
     Case("small_gpt", {"momentum": 0.3}),
     Case("small_gpt", {"first_share": 1.0}),

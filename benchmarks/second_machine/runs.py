@@ -94,8 +94,9 @@ def simulated(job: Job, method: str, ranks: int, rate: float, seed: int, rung: R
     model = model_of(job, seed)
     samples = [job.indices(rank, ranks, seed) for rank in range(ranks)]
     roles = {name: role for name, role in roles_of(model).items() if model.get_parameter(name).requires_grad}
+    scale_tables = constants.pop("scale_tables", True)
     rule = BoundedNesterov(**{"roles": roles} | constants)  # a simulation has no module to ask
-    plan = dopt.plans.slow_link(**rung.options, outer=OTHER_RULES.get(method, rule))
+    plan = dopt.plans.slow_link(**rung.options, outer=OTHER_RULES.get(method, rule), scale_tables=scale_tables)
     if method == "ddp":  # the mean gradient is that of all batches in one
         samples, plan = [torch.cat(samples, 1)], dopt.Plan()
 

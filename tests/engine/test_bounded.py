@@ -64,7 +64,8 @@ def test_it_equals_the_rule_by_hand(role):
 @pytest.mark.parametrize("lr", [0.01, 0.5])
 def test_a_table_takes_a_multiple_of_the_mean_change_and_other_tensors_keep_their_momentum(lr):
     def trained(outer, **options):
-        return simulation(every(8, outer, **options), lr=lr, names="wxy").run(18 * 8)
+        plan = every(8, outer, **options).with_options(scale_tables=False)
+        return simulation(plan, lr=lr, names="wxy").run(18 * 8)
 
     ours = trained(BoundedNesterov(roles={"x": "table"}, control_variates=False))
     torch.testing.assert_close(ours.stacked("x"), trained(dopt.outer.SGD(1.4), isotropic=False).stacked("x"))

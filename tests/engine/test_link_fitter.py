@@ -115,6 +115,15 @@ def test_an_early_apply_equals_the_method_by_hand():
     assert_near(weights(run.run(40)), by_hand(2, 0.7, dict.fromkeys(range(4, 41, 4), 4), overlap=2))
 
 
+def test_short_rounds_equal_the_method_by_hand():
+    # The method by hand has the learning rate of rounds that are not shorter than round_steps.
+    run = simulation(outer=dopt.outer.BoundedNesterov(round_steps=4))
+    for engine in run.engines:
+        engine.fitter.load_state_dict(engine.fitter.state_dict() | {"short": {"is_on": True}})
+        engine.fitter.short.observe = lambda *_: None
+    assert_near(weights(run.run(14)), by_hand(2, 0.7, dict.fromkeys(range(2, 15), 4)))
+
+
 def test_a_site_counts_as_one_replica_and_its_message_has_the_whole_turn():
     run = simulation(n=4, optimizer=torch.optim.Adam, within=2)
     lane = run.engines[0].runners[0].lanes[0]

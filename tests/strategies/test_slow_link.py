@@ -207,8 +207,9 @@ def test_a_trainer_says_what_it_takes_and_resumes_on_that_rung(tmp_path):
 
     (whole, resumed, lines, sync_every), other = on_ranks(job)
     assert torch.equal(whole, resumed)
-    assert lines[-1] == (
-        "slow_link: rounds of 24 steps in 1 bit fit the link and the device at step 14; to pin them give sync_every=24, "
+    (line,) = lines
+    assert line == (
+        "slow_link: rounds of 24 steps in 1 bit fit the link and the device at step 48; to pin them give sync_every=24, "
         "fragments=4, overlap=6, bits=1"
     )
     assert (sync_every, other[2]) == (24, [])

@@ -1,0 +1,261 @@
+"""Embedding tables take the steps of an optimizer with options that were scaled by hand."""
+
+import copy
+import io
+import logging
+import warnings
+from functools import partial
+
+import pytest
+import torch
+from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import ModelCheckpoint
+from torch import nn, optim
+from torch.utils.data import DataLoader
+
+import lightning_dopt as dopt
+from lightning_dopt import plans
+from lightning_dopt.comm import lockstep
+from lightning_dopt.comm.simulated import SimulatedWorld
+from lightning_dopt.outer import BoundedNesterov, roles_of
+from lightning_dopt.strategies.base.method_notices import rates_notice
+from lightning_dopt_command.store import log
+from tests.support.hosted_scripts import hosted
+from tests.support.trainer_tools import flat, on_ranks, trainer
+
+ROOT = 2**0.5
+FOR_TWO = {"lr": 0.01 * ROOT, "weight_decay": 0.1 / ROOT, "betas": (0.9, 0.9)}
+adamw = partial(optim.AdamW, lr=0.01, weight_decay=0.1, betas=(0.9, 0.81))
+
+
+def network(sparse=False):
+    torch.manual_seed(0)
+    if sparse:
+        return nn.Sequential(nn.Embedding(32, 4, sparse=True))
+    return nn.Sequential(nn.Embedding(32, 4), nn.Linear(4, 4))
+
+
+def by_hand(model, make, options):
+    table, *others = model.parameters()
+    return make([{"params": [table], **options}, {"params": others}])
+
+
+def engine_of(plan, model, optimizer, n=2):
+    world = SimulatedWorld.create(n)[0]
+    return dopt.Engine(plan, dict(model.named_parameters()), world, optimizers=[optimizer], roles=roles_of(model))
+
+
+def stepped(model, optimizer):
+    for rows in torch.randint(32, (6, 8), generator=torch.Generator().manual_seed(0)):
+        optimizer.zero_grad()
+        model(rows).square().sum().backward()
+        optimizer.step()
+    return flat(model)
+
+
+class Counting(optim.AdamW):
+    def step(self):
+        self.param_groups[0]["steps"] = self.param_groups[0].get("steps", 0) + 1
+        super().step()
+
+
+@pytest.mark.parametrize(
+    ("make", "options"),
+    [
+        (adamw, {"lr": 0.02, "weight_decay": 0.05, "betas": (0.9, 0.81**0.25)}),
+        (partial(adamw, fused=True), {"lr": 0.02, "weight_decay": 0.05, "betas": (0.9, 0.81**0.25)}),
+        *(
+            (kind, {"lr": 0.02, "betas": (0.9, 0.999**0.25)})
+            for kind in (optim.Adam, optim.NAdam, optim.RAdam, optim.Adamax)
+        ),
+        (optim.RMSprop, {"lr": 0.02, "alpha": 0.99**0.25}),
+        (optim.Adagrad, {"lr": 0.02}),
+        (optim.SparseAdam, {"lr": 0.02}),
+        (partial(optim.Adam, weight_decay=0.1), {}),
+        (optim.SGD, {}),
+        (Counting, {}),
+    ],
+)
+def test_one_of_four_replicas_equals_options_by_hand(make, options):
+    ours, theirs = (network(sparse=make is optim.SparseAdam) for _ in range(2))
+    optimizer = make(ours.parameters(), lr=0.01)
+    engine = engine_of(plans.gossip(), ours, optimizer, 4)
+    assert torch.equal(stepped(ours, optimizer), stepped(theirs, by_hand(theirs, partial(make, lr=0.01), options)))
+    assert bool(engine.traits.tables.names) == bool(options)
+
+
+@pytest.mark.parametrize(
+    ("plan", "n", "factor"),
+    [
+        (plans.slow_link(bits=1), 4, "2"),
+        (plans.slow_link(within=2), 4, "1.4"),
+        (plans.gossip().across_machines(2), 4, "1.4"),
+        (plans.gossip(codec="int8", sync_every=4), 16, "2.8"),
+        (plans.weighted_gossip(shares=[0.75, 0.25]), 2, "1.3"),
+        (plans.slow_link(), 1, None),
+        (plans.slow_link(scale_tables=False), 2, None),
+        (plans.gossip(scale_tables=False), 2, None),
+        (plans.slow_link(outer=BoundedNesterov(table_gain=2.0)), 2, None),
+        *((make(), 2, None) for make in (plans.local_sgd, plans.diloco, plans.pooled, plans.gradient_tracking)),
+        (plans.compressed_ddp(), 2, None),
+    ],
+)
+def test_the_factor_follows_the_plan_and_its_replicas(plan, n, factor):
+    model = network()
+    line = rates_notice(engine_of(plan, model, adamw(model.parameters()), n))
+    assert f"tables take {factor} times" in line if factor else "tables" not in line
+
+
+@pytest.mark.parametrize(("make", "advises"), [(adamw, True), (optim.SGD, False)])
+def test_gossip_with_adam_names_a_factor_and_leaves_a_tied_table_alone(make, advises):
+    model = nn.Sequential(nn.Embedding(32, 4), nn.Linear(4, 32))
+    model[1].weight = model[0].weight
+    line = rates_notice(engine_of(plans.gossip(), model, make(model.parameters()), 4))
+    assert ("try 2 times" in line) == advises
+    assert "tables" not in line
+
+
+def test_closures_and_checkpoints_see_the_own_groups_also_after_an_error():
+    model = network(sparse=True)
+    optimizer = adamw(model.parameters())
+    groups = optimizer.param_groups
+    saved = optimizer.state_dict()["param_groups"]
+    engine_of(plans.gossip(), model, optimizer)
+
+    def closure():
+        assert optimizer.param_groups is groups
+        model(torch.arange(2)).sum().backward()
+
+    with pytest.raises(RuntimeError, match="sparse"):
+        optimizer.step(closure)
+    assert optimizer.state_dict()["param_groups"] == saved
+    assert optimizer.param_groups is groups
+
+
+@pytest.mark.parametrize("method", [plans.gossip, plans.slow_link])
+@pytest.mark.parametrize("kind", ["state_dict", "schedules"])
+@pytest.mark.parametrize("origin", ["present", "switched off", "earlier release"])
+def test_a_resumed_run_keeps_its_rule(method, kind, origin):
+    model = network()
+    first = engine_of(method(scale_tables=origin != "switched off"), model, adamw(model.parameters()))
+    state = getattr(first, kind)()
+    if origin == "earlier release":
+        del state["scales_tables"]
+    for _ in range(2):
+        model = network()
+        optimizer = adamw(model.parameters())
+        engine = engine_of(method(), model, optimizer)
+        getattr(engine, f"load_{kind}")(state)
+        state = getattr(engine, kind)()
+    control = network()
+    expected = stepped(control, by_hand(control, adamw, FOR_TWO if origin == "present" else {}))
+    torch.testing.assert_close(stepped(model, optimizer), expected)
+
+
+@pytest.mark.slow
+def test_gossip_does_not_take_rare_words_for_different_data():
+    torch.manual_seed(0)
+    first = nn.Sequential(nn.Embedding(2000, 16), nn.Linear(16, 16), nn.LayerNorm(16), nn.Linear(16, 2000))
+    models = [first, copy.deepcopy(first)]
+    optimizers = [optim.Adam(model.parameters(), 0.01) for model in models]
+    engines = [
+        dopt.Engine(plans.gossip(), dict(model.named_parameters()), world, optimizers=[own], roles=roles_of(model))
+        for model, own, world in zip(models, optimizers, SimulatedWorld.create(2), strict=True)
+    ]
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", ".*different data")
+        for words in torch.multinomial(1 / torch.arange(1.0, 2001), 300 * 18, replacement=True).view(300, 2, 9):
+            for model, optimizer, own in zip(models, optimizers, words, strict=True):
+                optimizer.zero_grad()
+                nn.functional.cross_entropy(model(own[:-1]), own[1:]).backward()
+                optimizer.step()
+            with torch.no_grad():
+                lockstep([engine.after_step() for engine in engines])
+
+
+# ---------------------------------------------------------------------- whole runs
+
+
+class Words(LightningModule):
+    def __init__(self, options=None):
+        super().__init__()
+        self.net = network()
+        self.options = options
+        self.table_rates = []
+
+    def training_step(self, batch):
+        return self.net(batch).square().mean()
+
+    def configure_optimizers(self):
+        optimizer = by_hand(self, adamw, self.options) if self.options else adamw(self.parameters())
+        # This hook precedes the one that restores the groups.
+        optimizer.register_step_post_hook(self.note_rate)
+        return [optimizer], [optim.lr_scheduler.ExponentialLR(optimizer, 0.9)]
+
+    def note_rate(self, optimizer, *_):
+        self.table_rates.append(optimizer.param_groups[-1]["lr"] / optimizer.param_groups[0]["lr"])
+
+    def train_dataloader(self):
+        return DataLoader(torch.arange(32), 4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("make", "plain"),
+    [
+        (dopt.GossipStrategy, {"scale_tables": False}),
+        (
+            partial(dopt.SlowLinkStrategy, link=dopt.Link(), link_step_seconds=0.1),
+            {"outer": BoundedNesterov(table_gain=1.0)},
+        ),
+    ],
+)
+def test_a_fit_equals_options_by_hand_resumes_and_says_so_once(tmp_path, make, plain):
+    def fit(module, strategy, resume=None, **options):
+        trainer(strategy, max_steps=40, **options).fit(module, ckpt_path=resume)
+        return flat(module)
+
+    def job(rank):
+        logging.getLogger("lightning.pytorch").addHandler(logging.StreamHandler(said := io.StringIO()))
+        logging.getLogger("lightning.pytorch").setLevel(logging.INFO)
+        saves = ModelCheckpoint(tmp_path, "{step}", every_n_epochs=5, save_top_k=-1)
+        whole = fit(Words(), make(), callbacks=[saves])
+        lines = said.getvalue()
+        return whole, lines, fit(Words(), make(), tmp_path / "step=20.ckpt"), fit(Words(FOR_TWO), make(**plain))
+
+    (whole, lines, resumed, expected), _ = on_ranks(job)
+    torch.testing.assert_close(whole, expected)
+    assert torch.equal(whole, resumed)
+    assert lines.count("scale_tables=False") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("run_format", "machines", "is_wanted", "factor"),
+    [(6, 2, True, ROOT), (6, 1, True, 1), (6, 2, False, 1), (5, 2, True, 1)],
+)
+def test_hosted_machines_follow_their_number_in_new_runs(
+    tmp_path, monkeypatch, run_format, machines, is_wanted, factor
+):
+    monkeypatch.setattr(log, "FORMAT", run_format)
+
+    def script(machine):
+        module = Words()
+        machine.trainer(strategy=dopt.SlowLinkStrategy(scale_tables=is_wanted), max_steps=20).fit(module)
+        return module.table_rates[10:]
+
+    for outcome in hosted(script, tmp_path, machines):
+        assert outcome.result == pytest.approx([factor] * 10)
+        assert outcome.said.count("scale_tables=False") == (factor > 1)
+
+
+@pytest.mark.slow
+def test_a_plain_loop_equals_options_by_hand():
+    def trained(plan, options):
+        model = network()
+        optimizer = by_hand(model, adamw, options)
+        with dopt.attach(model, optimizer, plan):
+            return stepped(model, optimizer)
+
+    found, _ = on_ranks(lambda _: (trained("gossip", {}), trained(plans.gossip(scale_tables=False), FOR_TWO)))
+    torch.testing.assert_close(*found)
