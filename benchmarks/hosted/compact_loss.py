@@ -78,7 +78,7 @@ def final_loss(text: Tensor, seed: int, is_large: bool, upload: float = 0.0) -> 
     def tensors() -> dict[str, Tensor]:
         return {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
 
-    run = Run(plans.slow_link(), STEPS, tensors=tensors, bucket=HostBucket(), watches=False)
+    run = Run(plans.slow_link(scale_tables=False), STEPS, tensors=tensors, bucket=HostBucket(), watches=False)
     for fragment in run.layout.fragments:
         fragment.sender = fragment.sender._replace(inner="adam", roles=roles_of(model))
     uploaded = set()

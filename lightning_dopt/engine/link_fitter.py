@@ -29,6 +29,8 @@ LABEL = "fit_link"
 """Name of the shared times in the ledger."""
 _BUFFER_ROUNDS = 4
 """Rounds between two averages of the buffers. Ranks wait for these, and training does not depend on them."""
+_NO_SHORT_ROUNDS, _NO_SIGNS = 0.5, 1.0
+"""Restrictions, of which ranks share the largest. The second includes the first."""
 _SETTLED_STEPS = 32
 """Steps without evidence for another rung, after which the choice counts as settled."""
 
@@ -193,8 +195,17 @@ class LinkFitter:
     def _share_times(self, encoding: float) -> None:
         """Start to find the shortest travel of all ranks, and the longest of their other times."""
         # A rank's travel includes its wait for later ranks, so the shortest is the link's. Negation makes it a maximum.
-        has_masks = float(bool(self.masked))
-        self._report = self._maximum([-self._travel_per_bit, self._step_seconds, encoding, has_masks])
+        self._report = self._maximum([-self._travel_per_bit, self._step_seconds, encoding, self._restriction])
+
+    @property
+    def _restriction(self) -> float:
+        """What this rank rules out for all ranks, which may have different devices."""
+        if self.masked:
+            return _NO_SIGNS
+        # A message in every step would take an accelerator more than one launch for each tensor and step.
+        if self._device.type not in ("cpu", "meta"):
+            return _NO_SHORT_ROUNDS
+        return 0.0
 
     def _maximum(self, values: list[float]) -> Pending | list[float]:
         return self.world.all_reduce_max(torch.tensor(values, dtype=torch.float32, device=self._device), LABEL)
@@ -212,12 +223,14 @@ class LinkFitter:
         self._report = None
         if not isinstance(report, list):
             return
-        negated_travel, step_seconds, encoding, has_masks = report
+        negated_travel, step_seconds, encoding, restriction = report
         times = IntervalTimes(-negated_travel, step_seconds, encoding)
         # A time is zero if a rank had no message in the interval, or has just resumed.
         if times.travel > 0.0 and times.step > 0.0:
             hops = max(lane.channel.slow_hops for runner in self.runners for lane in runner.lanes)
-            self.ladder.observe(times, hops, keep_zeros=bool(has_masks) or self.builder.plan.pools)
+            self.ladder.observe(times, hops, keep_zeros=restriction == _NO_SIGNS or self.builder.plan.pools)
+            if restriction >= _NO_SHORT_ROUNDS:
+                self.short = None
             if self.short is not None:
                 self.short.observe(self.ladder, hops)
 

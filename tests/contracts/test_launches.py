@@ -119,6 +119,18 @@ def test_a_step_has_at_most_one_launch_for_each_tensor(device, name):
     assert 0 < count <= TENSORS
 
 
+def steps_of_a_round(place):
+    strategy = dopt.SlowLinkStrategy(link=dopt.Link(mbit=1000), link_step_seconds=10.0)
+    with mock.patch("lightning_dopt.engine.link_fitter.FEWEST_REPLICAS", 2):
+        place.trainer(strategy, max_steps=16).fit(Transformer(), DataLoader(range(1000)))
+    return strategy.engine.fitter.rung.options["sync_every"]
+
+
+@pytest.mark.slow
+def test_an_accelerator_takes_no_shorter_rounds_than_those_counted(device):
+    assert set(device.run(steps_of_a_round, 2, DEVICE)) == {8}
+
+
 @pytest.mark.parametrize(
     "plan",
     [dopt.plans.powersgd(), dopt.plans.slow_link(2, codec="identity"), dopt.plans.slow_link(16, codec="identity")],

@@ -18,7 +18,7 @@ from lightning_dopt import plans
 from lightning_dopt.comm import lockstep
 from lightning_dopt.comm.simulated import SimulatedWorld
 from lightning_dopt.outer import BoundedNesterov, roles_of
-from lightning_dopt.strategies.base.method_notices import rates_notice
+from lightning_dopt.strategies.base.method_notices import notice
 from lightning_dopt_command.store import log
 from tests.support.hosted_scripts import hosted
 from tests.support.trainer_tools import flat, on_ranks, trainer
@@ -102,7 +102,7 @@ def test_one_of_four_replicas_equals_options_by_hand(make, options):
 )
 def test_the_factor_follows_the_plan_and_its_replicas(plan, n, factor):
     model = network()
-    line = rates_notice(engine_of(plan, model, adamw(model.parameters()), n))
+    line = notice(engine_of(plan, model, adamw(model.parameters()), n))
     assert f"tables take {factor} times" in line if factor else "tables" not in line
 
 
@@ -110,7 +110,7 @@ def test_the_factor_follows_the_plan_and_its_replicas(plan, n, factor):
 def test_gossip_with_adam_names_a_factor_and_leaves_a_tied_table_alone(make, advises):
     model = nn.Sequential(nn.Embedding(32, 4), nn.Linear(4, 32))
     model[1].weight = model[0].weight
-    line = rates_notice(engine_of(plans.gossip(), model, make(model.parameters()), 4))
+    line = notice(engine_of(plans.gossip(), model, make(model.parameters()), 4))
     assert ("try 2 times" in line) == advises
     assert "tables" not in line
 

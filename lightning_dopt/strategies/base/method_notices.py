@@ -14,35 +14,32 @@ class MethodNotices:
     """Remembers what has been said, also if a fit replaces its engine."""
 
     def __init__(self) -> None:
-        self._has_told_of_rates = False
-        self._has_told_of_rung = False
+        self._has_told = False
         self._has_warned_of_rung = False
 
     def after_syncs(self, engine: Engine) -> None:
         """Print the lines that are due."""
-        if not self._has_told_of_rates:
-            self._has_told_of_rates = True
-            if line := rates_notice(engine):
-                rank_zero_info(line)
-        if engine.fitter is None:
+        fitter = engine.fitter
+        if fitter is None:
+            self._tell(engine)
             return
-        if engine.fitter.has_settled:
-            self._tell_of_rung(engine, engine.fitter.rung)
+        if fitter.has_settled:
+            self._tell(engine, fitter.rung)
         if not self._has_warned_of_rung:
-            self._warn_of_rung(engine, engine.fitter.rung)
+            self._warn_of_rung(engine, fitter.rung)
 
     def finish(self, engine: Engine) -> None:
-        """Name the last rung of a run that has left the first one and has never settled."""
-        if engine.fitter is not None and engine.fitter.rung != RUNGS[0]:
-            self._tell_of_rung(engine, engine.fitter.rung)
+        """Print the line of a run that has never settled. It names the last rung, unless that is still the first."""
+        if engine.fitter is not None:
+            rung = engine.fitter.rung
+            self._tell(engine, None if rung == RUNGS[0] else rung)
 
-    def _tell_of_rung(self, engine: Engine, rung: Rung) -> None:
-        if self._has_told_of_rung:
+    def _tell(self, engine: Engine, rung: Rung | None = None) -> None:
+        if self._has_told:
             return
-        self._has_told_of_rung = True
-        name = "pooled" if engine.plan.pools else "slow_link"
-        options = ", ".join(f"{option}={value}" for option, value in rung.options.items())
-        rank_zero_info(f"{name}: {rung} fit the link and the device at step {engine.step}; to pin them give {options}")
+        self._has_told = True
+        if line := notice(engine, rung):
+            rank_zero_info(line)
 
     def _warn_of_rung(self, engine: Engine, rung: Rung) -> None:
         steps = rung.options["sync_every"]
@@ -54,17 +51,28 @@ class MethodNotices:
         self._has_warned_of_rung = bool(line)
 
 
-def rates_notice(engine: Engine) -> str:
-    """Return the line on what averaging does to the steps of the optimizer; empty if there is nothing to say."""
+def notice(engine: Engine, rung: Rung | None = None) -> str:
+    """Return the line on the rounds and the learning rates of a run; empty if there is nothing to say."""
+    name = "pooled" if engine.plan.pools else "slow_link"
+    parts = []
+    if rung is not None:
+        options = ", ".join(f"{option}={value}" for option, value in rung.options.items())
+        parts.append(f"{rung} fit the link and the device at step {engine.step}; to pin them give {options}")
+    parts.append(engine.traits.tables.notice)
+    if is_gossip(engine.plan):
+        name = "gossip"
+        parts.append(_advice_on_rate(engine))
+    text = "; ".join(filter(None, parts))
+    return f"{name}: {text}" if text else ""
+
+
+def _advice_on_rate(engine: Engine) -> str:
     tables = engine.traits.tables
-    if not is_gossip(engine.plan):
-        return f"slow_link: {tables.notice}" if tables.notice else ""
-    parts = [tables.notice] if tables.notice else []
     # The mean of SGD's steps is the step of DDP.
     normalizes = engine.traits.sender(engine.plan.syncs[-1]).inner == "adam"
-    if normalizes and tables.replicas > 1 and engine.parameters.keys() - tables.names:
-        weights = "the other weights" if tables.names else "Adam"
-        parts.append(
-            f"averaging lowers the effective learning rate of {weights}, so try {tables.factor:.2g} times the one that suits DDP"
-        )
-    return f"gossip: {'; '.join(parts)}" if parts else ""
+    if not (normalizes and tables.replicas > 1 and engine.parameters.keys() - tables.names):
+        return ""
+    which = " of the other weights" if tables.names else ""
+    return (
+        f"averaging lowers the effective learning rate{which}, so try {tables.factor:.2g} times the one that suits DDP"
+    )
