@@ -226,6 +226,7 @@ nav:
           - Many machines: measurements/many_machines.md
           - Fixed ranks through a host: measurements/relay.md
           - Large models on a home link: measurements/large_models.md
+          - Time to the same loss: measurements/same_loss.md
           - Servers with several devices: measurements/servers.md
           - Local updates: measurements/local_updates.md
           - Compressed gradients: measurements/compression.md

@@ -40,6 +40,7 @@ class Benchmark(NamedTuple):
 BENCHMARKS = {
     "second_machine": Benchmark("benchmarks.second_machine", "second_machine", "slow_link"),
     "ablation": Benchmark("benchmarks.second_machine.ablation", "rule_ablation"),
+    "same_loss": Benchmark("benchmarks.same_loss", "same_loss", "slow_link"),
     "hosted": Benchmark("benchmarks.hosted.loss", "unequal_machines", queue=1),
     "payoff": Benchmark("benchmarks.hosted.payoff", queue=1),
     "outages": Benchmark("benchmarks.hosted.compact_loss {data}/tinyshakespeare/input.txt", queue=1),

@@ -29,5 +29,7 @@ def test_the_example_trains_without_a_warning_of_the_package(tmp_path: Path) -> 
     script.write_text(example)
     out = run([sys.executable, script], tmp_path, ENVIRONMENT, timeout=280)
     assert list(tmp_path.rglob("*step=200.ckpt"))
+    (loss,) = re.findall(r"validation loss: (\S+)", out)
+    assert float(loss) < 3.0  # guessing a byte has 5.5
     # Lightning's own advice depends on the machine: its cores, its GPUs and its installed loggers.
     assert not re.findall(r"(?:lightning_dopt\S*|example\.py):\d+: .*", out)

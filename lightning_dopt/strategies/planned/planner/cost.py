@@ -21,7 +21,6 @@ from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import shared_model
 from lightning_dopt.engine.forecast import Forecast, forecast
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form, settled
-from lightning_dopt.engine.link_fitter import may_shorten
 from lightning_dopt.flat.slots import Field, Lane, buckets
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.ladder import FRAGMENTS, Rung
@@ -230,9 +229,7 @@ def slow_link_rung(run: Workload, within: int = 1) -> Rung:
     """Return the rounds and bits on which ``slow_link`` settles in a run. A site counts as one rank."""
     link = run.link if within > 1 else _shared_link(run)
     encoding = _encoding("slow_link", {}, run) / FRAGMENTS
-    plan = plans.slow_link()
-    replicas = run.n // within
-    rung = settled(plan, replicas, run.coarse, link, run.step_seconds, encoding, shortens=may_shorten(plan, replicas))
+    rung = settled(plans.slow_link(), run.n // within, run.coarse, link, run.step_seconds, encoding)
     assert rung is not None
     return rung
 

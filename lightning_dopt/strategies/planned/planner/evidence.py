@@ -131,8 +131,10 @@ PER_LATE_STEP = Measured(0.0, 1.2, 2.5, "an estimate from trials with byte GPTs;
 
 FEWEST_STEPS = 0.7
 """The share of DDP's steps that ``slow_link`` needs at best from random weights: ``python -m benchmarks.same_loss``."""
+_LOWEST_LOSS = -0.095
+"""Its best loss against DDP after equally many steps, with rounds of 8: ``python -m benchmarks.second_machine``."""
 _GAINING_ROUND, _MEASURED_REPLICAS = 16, 8
-"""The longest round and the most replicas with which it has ended below DDP: ``python -m benchmarks.second_machine``."""
+"""The longest round and the most replicas with which it has ended below DDP there."""
 
 _UNSEEN = 0.005
 """What ``slow_link`` may lose in a job that is unlike the measured ones."""
@@ -200,7 +202,7 @@ def slow_link(n: int, parameters: int, steps: int, sync_every: int, bits: int, *
     low, likely, high = (a * early + b * late for a, b in zip(PER_STEP.range, PER_LATE_STEP.range, strict=True))
     many, measured = _in_long_runs(n, parameters), _in_long_runs(min(n, _MEASURED_REPLICAS), parameters)
     if not pretrained and sync_every <= _GAINING_ROUND and n <= _MEASURED_REPLICAS:
-        low = FEWEST_STEPS ** exponent(steps).high - 1
+        low = max(FEWEST_STEPS ** exponent(steps).high - 1, _LOWEST_LOSS)
     return Loss(low, likely + many.likely - measured.likely + _UNSEEN, high + many.high + 2 * _UNSEEN)
 
 

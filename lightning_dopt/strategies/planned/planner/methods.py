@@ -50,7 +50,7 @@ def calls(run: Workload) -> tuple[list[Call], dict[str, str]]:
         dropped["lo_fi"] = "only for fine-tuning, which pretrained=True or --pretrained declares"
     if run.within == 1 and run.n > 3:
         dropped["sites"] = "no node is known to have several ranks; within= or --within says so"
-    dropped["gossip"] = "it was not clearly the fastest on any measured link"
+    dropped["gossip"] = "it was the fastest on no measured link"
     return found, dropped
 
 
