@@ -169,9 +169,13 @@ def add_scaled(
     for first, last, width in tiles(flat.numel(), block, flat.device, start):
         rows = (last - first) // width
         part = span(codes, first, last)
-        values = scratch.resize_(last - first).copy_(part if meaning is None else meaning(part))
-        values.view(rows, width).mul_(factors[row : row + rows, None])
-        span(flat, first, last).add_(values)
+        numbers = (part if meaning is None else meaning(part)).view(rows, width)
+        values = scratch.resize_(last - first).view(rows, width)
+        # An accelerator converts integers within the product, which saves a pass over its memory.
+        if flat.is_cpu or numbers.dtype != torch.int8:
+            numbers = values.copy_(numbers)
+        torch.mul(numbers, factors[row : row + rows, None], out=values)
+        span(flat, first, last).add_(scratch)
         row += rows
 
 

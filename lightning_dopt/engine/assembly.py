@@ -232,6 +232,7 @@ class EngineAssembly(EngineState):
             halves=fits_link,
             half_precision=self._half_precision,
             with_suitable_codec=self.traits.with_suitable_codec,
+            in_shares=self.gradients_in_shares,
         )
 
     def _storage(self, slot: str) -> Storage:

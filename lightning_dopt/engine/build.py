@@ -18,12 +18,13 @@ from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.packed import Packed, PackedGradients
 from lightning_dopt.engine.phased import make_channel
+from lightning_dopt.engine.sites import in_two_levels
 from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatBuffers, FlatGradients, FlatTensors, Lane, buckets, middle, tracker_lane
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.sync.two_levels import between_machines
+from lightning_dopt.sync.two_levels import between_machines, divides_gradients
 from lightning_dopt.topology import Complete, Hierarchical, Topology
 from lightning_dopt.topology.weights import RowNormalised
 
@@ -44,6 +45,7 @@ class Builder:
         halves: Whether each sync of parameters gets two runners, with half of its tensors each.
         half_precision: Whether gradients of 16 bits are summed as they are.
         with_suitable_codec: See :meth:`~.traits.ReplicaTraits.with_suitable_codec`.
+        in_shares: Whether the ranks of a machine divide the gradients that it sends, where the codec allows that.
 
     Attributes:
         positions: Which elements of each flat buffer are trained and sent, if not all.
@@ -71,6 +73,7 @@ class Builder:
         halves: bool = False,
         half_precision: bool = False,
         with_suitable_codec: Callable[[Sync], Sync] = lambda sync: sync,
+        in_shares: bool = True,
     ) -> None:
         self.plan = plan
         self.world = world
@@ -93,6 +96,8 @@ class Builder:
         of_gradients = [sync for sync in plan.between_replicas() if sync.what.slot == "gradients"]
         self._averages_in_buckets = plan.has_one_sender and self._sends_each_gradient(of_gradients)
         """Whether the mean within a machine is the first hop of the plan's own buckets, which then leave during backward."""
+        # All ranks of a machine must see a damaged message, to undo their memories together.
+        self._in_shares = in_shares and self._averages_in_buckets and not plan.checksum
         reads_gradients = bool(of_gradients or corrections)
         self.averages_first = plan.has_one_sender and reads_gradients and not self._averages_in_buckets
         for index, (sync, label) in enumerate(zip(plan, plan.labels(), strict=True)):
@@ -110,8 +115,10 @@ class Builder:
         """Return the channel of a lane, between ranks or between machines; see :func:`make_channel`."""
         if self._machines is None or not sync.topology.one_sender:
             return make_channel(sync, lane, self.world, *arguments, **options)
-        channel = make_channel(between_machines(sync), lane, self._machines, *arguments, **options)
         slot = sync.what.slot
+        if slot == "gradients" and self._in_shares and divides_gradients(sync) and in_two_levels(sync, self.world):
+            return make_channel(sync, lane, self.world, *arguments, **options)
+        channel = make_channel(between_machines(sync), lane, self._machines, *arguments, **options)
         if slot == "buffers" or (slot == "gradients" and self._averages_in_buckets):
             channel.averages_in = self.world.site(self.plan.within)
         return channel

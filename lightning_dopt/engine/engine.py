@@ -181,14 +181,14 @@ class Engine(EngineOutlook):
         """
         return self.half.perturb(self.step + 1, group)
 
-    def watch_gradients(self, group: int = 0) -> None:
+    def watch_gradients(self, group: int = 0, *, scale: float | None = None) -> None:
         """Before the last backward of a step: from now on, send each bucket as soon as it is complete.
 
         Optional: without it all buckets are sent in :meth:`on_gradients`, with the same result. Nothing is watched where
-        gradients must be seen first: by corrections, for a second pass, on a virtual clock that knows no overlap. Do not call it
-        with loss scaling.
+        gradients must be seen first: by corrections, for a second pass, on a virtual clock that knows no overlap. With loss
+        scaling, pass the same ``scale`` to both.
         """
-        self.half.watch(self.step + 1, group)
+        self.half.watch(self.step + 1, group, scale)
 
     @on_lanes
     def on_gradients(self, scale: float | None = None, group: int = 0) -> Comm[None]:

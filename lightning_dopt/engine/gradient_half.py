@@ -18,7 +18,8 @@ host, the next watched step is ``QUIET``. It stays so until a rank has a bit to 
 :class:`~lightning_dopt.engine.alarm.Alarm`. Then all ranks exchange flags in that step, and in ``STREAMED`` steps until no bit is
 set. Every change of mode follows from what all ranks have received, so they issue the same collectives in the same order.
 
-With loss scaling an all-reduce of its own replaces the scan, and comes before all else: the scaler skips the step.
+With loss scaling, a watched step is always ``STREAMED``. After an overflow its memories are undone, and all ranks get infinite
+gradients, so that their scalers skip it. In other steps an all-reduce of its own replaces the scan, and comes before all else.
 """
 
 from __future__ import annotations
@@ -120,6 +121,8 @@ class GradientHalf:
         checks_first = self.guarded and (self.on_nonfinite == "skip" or not self.corrections)
         self._unwatched_mode = Mode.FLAGS_FIRST if checks_first else Mode.FLAGS_BEHIND
         self.runners = runners
+        self._largest_first = [sorted(group, key=lambda gradient: -gradient.nbytes) for group in runners]
+        """Only the first sends during backward: ranks that use different layers would interleave two syncs differently."""
         self.between = between
         self.late = LateGradients(parameters, world)
         self.skipped = 0
@@ -158,7 +161,7 @@ class GradientHalf:
         for correction in self.corrections:
             correction.perturb(names)
 
-    def watch(self, step: int, group: int) -> None:
+    def watch(self, step: int, group: int, scale: float | None = None) -> None:
         """Let the buckets be sent during backward if the plan allows it; see :meth:`Engine.watch_gradients`."""
         if self.world.leave_out is not None:
             return
@@ -168,17 +171,30 @@ class GradientHalf:
                 self._machine.watch(step, group)
             return
         # Corrections must see the gradients before they are sent, and a virtual clock knows no overlap with backward.
-        if self.corrections or self.world.clock is not None:
+        if self.corrections or self.world.clock is not None or (scale is not None and not self._can_undo(group)):
             if has_one_pass:
                 for gradient in self.runners[group]:
                     gradient.collect()
             return
         self.world.step = step
         flags_changed = None
-        if self._agreed[group].watched_mode is Mode.QUIET:
+        if self._agreed[group].watched_mode is Mode.QUIET and scale is None:
             flags_changed = partial(self._flags_changed, group)
-        for gradient in self.runners[group]:
-            gradient.watch(flags_changed)
+        for k, gradient in enumerate(self._largest_first[group]):
+            gradient.watch(flags_changed, scale, early=k == 0)
+
+    def _can_undo(self, group: int) -> bool:
+        """Return whether a dropped round leaves no trace. A budget would keep what it has chosen in that round."""
+        return not any(as_compressor(gradient.runner.sync.codec)[0].budgeted for gradient in self.runners[group])
+
+    def streaming(self, group: int) -> GradientRunner | None:
+        """Return the sync with buckets that can leave during backward, if there is one."""
+        if self._machine is not None:
+            return self._machine.streaming(group)
+        world = self.world
+        if self.corrections or world.size == 1 or world.leave_out is not None or world.clock is not None:
+            return None
+        return next((gradient for gradient in self._largest_first[group][:1] if len(gradient.copies) > 1), None)
 
     def _flags_changed(self, group: int) -> bool:
         """Whether this rank's flags differ from those of the last exchange."""
@@ -213,15 +229,19 @@ class GradientHalf:
             yield from self.late.begin_round(names, gradients[0].runner.label)
         for correction in self.corrections:
             correction.restore(names)
+        # Either all syncs of a group are watched, or none.
+        is_watched = bool(gradients) and gradients[0].watching
         if self.corrections or scale is not None:
             self._densify(names)
-        if scale is not None:
+        if scale is not None and not is_watched:
             all_finite = yield from self._finite(group)
             if not all_finite:
                 return
             # Memories must not hold a scale, which changes between steps.
             self._scale(names, 1.0 / scale)
         accepted = yield from self._exchange(group, scaled=scale is not None)
+        if is_watched:
+            yield from self._largest_first[group][0].agree_on_order(self.among)
         if not accepted:
             return
 
@@ -234,7 +254,10 @@ class GradientHalf:
                 count = len(gradient.present)
                 yield from gradient.apply(used[:count])
                 used = used[count:]
-        if scale is not None:
+        if scale is not None and is_watched:
+            # Sparse gradients that have left during backward come back sparse, and the others dense.
+            self._densify(names)
+        elif scale is not None:
             # The scaler divides by it again.
             self._scale(names, scale)
 
@@ -292,8 +315,9 @@ class GradientHalf:
     def _exchange(self, group: int, scaled: bool) -> Comm[bool]:
         """Choose the coroutine of this step's :class:`Mode`. Each waits for all buckets, and returns whether to apply them."""
         gradients = self.runners[group]
-        # Either all syncs of a group are watched, or none.
         if gradients and gradients[0].watching:
+            if scaled:
+                return self._streamed_with_scale(group)
             if self._agreed[group].watched_mode is Mode.QUIET:
                 return self._quiet(group)
             return self._streamed(group)
@@ -331,6 +355,26 @@ class GradientHalf:
             bad = _any_nonfinite_bucket(self.runners[group])
         return self._finish(group, bad)
 
+    def _streamed_with_scale(self, group: int) -> Comm[bool]:
+        gradients = self.runners[group]
+        self._send_buckets(group)
+        bad = _any_nonfinite_bucket(gradients)
+        unsent = set(self.groups[group]).difference(field.name for gradient in gradients for field in gradient.fields)
+        if unsent:
+            bad = bad | nonfinite.any_nonfinite([self.parameters[name].grad for name in unsent]).to(bad.device)
+        pending = self._send_flags(group, bad)
+        for gradient in gradients:
+            yield from gradient.wait_pending()
+        flags = yield from _wait(pending)
+        assert flags is not None
+        if self._read_flags(group, flags).any():
+            for gradient in gradients:
+                gradient.abandon()
+            self._overflow(group)
+            return False
+        self._agreed[group].used = self.used(gradients, flags)
+        return True
+
     def _quiet(self, group: int) -> Comm[bool]:
         (gradient,) = self.runners[group]
         gradient.send_rest()
@@ -349,7 +393,7 @@ class GradientHalf:
             correction.on_backward(names)
         for correction in self.corrections:
             correction.on_gradient(names)
-        for gradient in self.runners[group]:
+        for gradient in self._largest_first[group]:
             gradient.send_rest()
 
     def _finish(self, group: int, bad: Tensor | None) -> Comm[bool]:
@@ -533,9 +577,15 @@ class GradientHalf:
         bad = yield self.among.all_reduce_max(bad, self.runners[group][0].runner.label)
         if float(bad) == 0.0:
             return True
-        for g in grads:
-            g.fill_(float("inf"))
+        self._overflow(group)
         return False
+
+    def _overflow(self, group: int) -> None:
+        """Let this rank's scaler skip the step."""
+        for name in self.groups[group]:
+            grad = self.parameters[name].grad
+            if grad is not None:
+                grad.fill_(float("inf"))
 
 
 def _can_repeat(plan: Plan) -> bool:

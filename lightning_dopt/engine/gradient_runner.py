@@ -9,20 +9,22 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from lightning_dopt.comm.world import Comm
+from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress._precision import full_precision
+from lightning_dopt.engine import hops
 from lightning_dopt.engine.alarm import Alarm
+from lightning_dopt.engine.bucket_order import BucketOrder
 from lightning_dopt.engine.nonfinite import FINITE, silence_bucket
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.engine.unreached import unreached
 from lightning_dopt.flat.slots import Field, FlatGradients
 
 
 class GradientRunner:
     """Runs a sync of gradients for the parameters of one optimizer.
 
-    Buckets are sent in one order, the same on all ranks: those with the tensors that were registered last come first, as backward
-    reaches them first. A bucket is sent when it has all its gradients and the buckets before it have been sent. Buckets with
-    tensors that the loss does not use are sent when backward ends.
+    A bucket is sent when it has all its gradients, and those before it in the :class:`BucketOrder` have been sent. The rest are
+    sent when backward ends.
 
     Args:
         runner: The sync; one lane per bucket.
@@ -53,9 +55,11 @@ class GradientRunner:
         """Whether a bucket of this step was not finite."""
         self.runner = runner
         self.copies = copies
-        place = {name: k for k, name in enumerate(parameters)}
-        first = [min(place[f.name] for f in copy.lane.fields) for copy in copies]
-        self.order = sorted(range(len(copies)), key=lambda k: -first[k])
+        self._order = BucketOrder([copy.lane for copy in copies], parameters)
+        self._hops = hops.Hops()
+        self.scale: float | None = None
+        """The loss scale of a watched step. Messages and memories are free of it, since it changes between steps."""
+        self._has_lacked_gradients = False
         self.parameters = parameters
         self._starts = list(accumulate((len(copy.parameters) for copy in copies), initial=0))
         """Where the parameters of each bucket begin in :attr:`present`."""
@@ -66,6 +70,16 @@ class GradientRunner:
         self._flags_changed: Callable[[], bool] | None = None
         self.alarm = Alarm()
         """Travels in the last bucket of a step, if :meth:`watch` asks for it."""
+
+    @property
+    def order(self) -> list[int]:
+        """The buckets, in the order in which they are sent."""
+        return self._order.buckets
+
+    @property
+    def nbytes(self) -> int:
+        """The size of all buckets."""
+        return sum(copy.lane.live.nbytes for copy in self.copies)
 
     @property
     def in_place(self) -> bool:
@@ -92,7 +106,9 @@ class GradientRunner:
         """Whether buckets are sent by themselves, before those of other ranks are known to be finite."""
         return self._missing is not None
 
-    def watch(self, flags_changed: Callable[[], bool] | None = None) -> None:
+    def watch(
+        self, flags_changed: Callable[[], bool] | None = None, scale: float | None = None, early: bool = True
+    ) -> None:
         """Before the last backward of a step: from now on, send each bucket as soon as it is complete.
 
         A single bucket is complete when backward ends. It needs no hooks on the parameters, which cost 2 us each.
@@ -100,12 +116,32 @@ class GradientRunner:
         Args:
             flags_changed: Whether this rank raises the :attr:`alarm` in this step, asked before the last bucket is sent.
                 ``None``: the step has no alarm.
+            scale: The loss scale, if there is one. An overflow may show after buckets have left, so memories are copied.
+            early: With ``False``, all buckets wait for :meth:`send_rest`.
         """
         self._flags_changed = flags_changed
-        self._missing = self._install_hooks()
+        self.scale = scale
+        self._missing = self._install_hooks() if early else []
         self._sent = 0
-        if self.guarded:
-            self.nonfinite = FINITE
+        self._order.begin_pass()
+        self._hops = hops.Hops()
+        self.nonfinite = FINITE
+
+    def expect_only(self, loss: Tensor) -> None:
+        """Let no bucket wait for a parameter that this loss does not use."""
+        # The search takes time on the host, which a model that uses all its parameters spends only once.
+        if not self._missing or not (self._order.is_open or self._has_lacked_gradients):
+            return
+        unused = unreached(loss, self.parameters)
+        for names in self._missing:
+            if not names.isdisjoint(unused):
+                self._has_lacked_gradients = True
+                names.difference_update(unused)
+
+    def agree_on_order(self, world: World) -> Comm[None]:
+        """After the first watched step, take the order of its backward pass. Collective."""
+        if self._order.is_open:
+            yield from self._order.agree(world, self.copies[0].lane.live.device, self.runner.label)
 
     def collect(self) -> None:
         """Before the last backward of a step that is not watched: move each bucket's gradients there, and send nothing."""
@@ -154,44 +190,51 @@ class GradientRunner:
             )
         self._adopt()
         self._missing[bucket].discard(name)
+        if self._missing[bucket]:
+            return
+        self._order.completed(bucket)
         while self._sent < len(self.order) and not self._missing[self.order[self._sent]]:
             self._send_next()
-            self._let_leave()
-
-    def _let_leave(self) -> None:
-        """Send the bucket before the newest over the link. Its mean inside the site has overlapped with backward."""
-        if self._sent < 2:
-            return
-        lane = self.runner.lanes[self.order[self._sent - 2]]
-        world = lane.channel.world.whole or lane.channel.world
-        if lane.channel.begins_inside and world.can_block:
-            with torch.no_grad(), full_precision(lane.lane.live.device):
-                world.run(lane.leave_site())
 
     def _send_next(self) -> None:
         k = self.order[self._sent]
         self._sent += 1
         live = self.copies[k].lane.live
+        lane = self.runner.lanes[k]
         # A hook of backward calls this outside Engine.run, which otherwise sets both contexts.
         with torch.no_grad(), full_precision(live.device):
             self._gather(k)
-            if self.guarded and self.watching:
-                bad = silence_bucket(live)
-                if self.nonfinite is FINITE:
-                    self.nonfinite = bad
-                else:
-                    self.nonfinite = bad | self.nonfinite.to(live.device)
-                if self.undo:
-                    self.runner.lanes[k].channel.keep()
+            if self.watching and (self.guarded or self.scale is not None):
+                self._scan(k)
             is_last = self._sent == len(self.order)
             if is_last and self._flags_changed is not None:
                 self.alarm.write(live, raised=self._flags_changed())
-            self.runner.lanes[k].send(self.step, self.runner.rounds)
+            lane.send(self.step, self.runner.rounds)
+            world = lane.channel.world.whole or lane.channel.world
+            # This also runs after backward, since another rank may have sent the same bucket from a hook.
+            if self._missing and world.can_block:
+                world.run(self._hops.after_send(lane))
+
+    def _scan(self, bucket: int) -> None:
+        """Prepare a bucket that leaves before all gradients of the step are known to be finite."""
+        live = self.copies[bucket].lane.live
+        if self.scale is not None:
+            live.mul_(1.0 / self.scale)
+        bad = silence_bucket(live)
+        if self.nonfinite is FINITE:
+            self.nonfinite = bad
+        else:
+            self.nonfinite = bad | self.nonfinite.to(live.device)
+        if self.undo or self.scale is not None:
+            self.runner.lanes[bucket].channel.keep()
 
     def send_rest(self) -> None:
         """After backward: send what has not been sent yet."""
         if self._missing is None:
             self._sent = 0
+            self.scale = None
+        elif any(self._missing):
+            self._has_lacked_gradients = True
         self._adopt()
         while self._sent < len(self.order):
             self._send_next()
@@ -202,15 +245,7 @@ class GradientRunner:
 
     def wait_pending(self) -> Comm[None]:
         """Wait for all buckets."""
-        lanes = [self.runner.lanes[k] for k in self.order]
-        for lane in lanes:
-            yield from lane.leave_site()
-        # After a damaged message, the runner has to undo the memories.
-        if self.runner.sync.topology.one_sender and not any(lane.channel.checksum for lane in lanes):
-            # Buckets are decoded, or start their next hop, while later ones still travel.
-            for lane in lanes:
-                if lane.flights and not lane.channel.sends_serially:
-                    yield from lane.flights[-1].advance()
+        yield from hops.complete([self.runner.lanes[k] for k in self.order])
         yield from self.runner.wait_pending()
 
     @property
@@ -228,6 +263,9 @@ class GradientRunner:
         self.runner.rounds += 1
         for k in self.order:
             yield from self.runner.lanes[k].apply(step)
+            if self.scale is not None:
+                # The scaler divides by it again.
+                self.copies[k].lane.live.mul_(self.scale)
             if used is None:
                 self.copies[k].scatter()
             else:

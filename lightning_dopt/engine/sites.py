@@ -119,8 +119,12 @@ class SiteChannel(Channel):
         length = self.between.lane.numel
         total = yield self.inside.all_reduce(message, label)
         mine = total[self.inside.rank * length :][:length]
-        # The last share may be shorter, and is padded with zeros.
-        share = torch.zeros(length, dtype=message.dtype, device=message.device)
+        if self.sync.what.slot == "gradients" and len(mine) == length:
+            # All buckets are in flight together, so copies of their shares would add up.
+            share = mine
+        else:
+            # The last share may be shorter, and is padded with zeros.
+            share = torch.zeros(length, dtype=message.dtype, device=message.device)
         torch.mul(mine, 1.0 / self.inside.size, out=share[: len(mine)])
         flight = self.between.launch(share, wire.step, wire.round, needs_own_share)
         mean = yield from flight.finish()

@@ -16,7 +16,8 @@ from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.link_fitter import LinkFitter
-from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.engine.sites import SiteChannel
+from lightning_dopt.engine.sync_runner import SyncRunner, lanes_of
 from lightning_dopt.engine.variates.replica import ControlVariates
 from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.errors import RefusalError
@@ -62,6 +63,8 @@ class EngineState:
     """See :attr:`Sender.first_edition`."""
     is_first_pooled = False
     """Whether this run of ``pooled`` began in 0.5.0, which did not give it all defaults of ``slow_link``."""
+    gradients_in_shares = True
+    """``False`` in a run of 0.5.0 or earlier, where each rank of a machine has the error memory of whole messages."""
     variates: ControlVariates | None
     """``None`` if this run cannot need any."""
     _begun: bool
@@ -127,6 +130,8 @@ class EngineState:
             state["first_pooled"] = self.is_first_pooled
         if defaults.by_rank(self.plan) is not self.plan:
             state["sparse_in_two_levels"] = True
+        if self._has_shares:
+            state["gradients_in_shares"] = True
         if self.variates is not None:
             state["variates"] = self.variates.state_dict()
         if self.zero_rates.names:
@@ -241,7 +246,16 @@ class EngineState:
             plan = defaults.by_rank(plan)
         self._continue_with(plan, state["defaults"])
         self._load_beginning(state)
+        in_shares = state.get("gradients_in_shares", False)
+        if in_shares != self._has_shares:
+            self.gradients_in_shares = in_shares
+            self._replace_plan(self.plan)
         return None
+
+    @property
+    def _has_shares(self) -> bool:
+        lanes = lanes_of(gradient.runner for runners in self.gradients for gradient in runners)
+        return self.plan.has_one_sender and any(isinstance(lane.channel, SiteChannel) for lane in lanes)
 
     def _continue_with(self, plan: Plan, version: int) -> None:
         """Switch between the given plan and its form with the defaults of format ``version``, if ``plan`` is the other one."""

@@ -12,7 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 from typing_extensions import override
 
-from lightning_dopt._utils.patch import patch
+from lightning_dopt._utils.patch import ignore, patch
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.base.driver import LoopDriver
 from lightning_dopt.strategies.base.optimizers import parameters_of
@@ -133,7 +133,7 @@ class Steps(StepHooks):
             raise RefusalError(
                 "attach: the plan takes two passes; it needs optimizer.step(closure) and no loss scaling"
             )
-        result = self.driver.wrap(backward or (lambda: None), optimizer)()
+        result = self.driver.wrap(backward or ignore, optimizer)()
         position = self.driver.position(optimizer)
         self._synced.add(position)
         if self._sync_makes_updates and backward is None:

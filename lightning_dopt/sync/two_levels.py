@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from lightning_dopt.combine import Contribution, MajorityVote, MeanOfSenders, Mixing
-from lightning_dopt.compress.memory import as_compressor
+from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.corrections import ClipLocal
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.sync.apply import Blocking
@@ -80,6 +80,15 @@ def _travels_in_shares(sync: Sync) -> bool:
     is_round = sync.signal == "delta" and sync.outer is not None and not sync.apply.needs_own
     is_mean = sync.topology == Complete() and sync.combine == Mixing() and sync.transport == "auto"
     return is_round and is_mean and not (compressor.layerwise or compressor.adaptive)
+
+
+def divides_gradients(sync: Sync) -> bool:
+    """Return whether each rank of a machine can code and send a share of these gradients, and the method stays the same."""
+    compressor, memory = as_compressor(sync.codec)
+    is_by_element = compressor.exact or compressor.every_element
+    needs_whole_tensors = compressor.layerwise or compressor.adaptive or bool(compressor.codecs)
+    has_plain_memory = memory is None or type(memory) is ErrorFeedback
+    return is_by_element and not needs_whole_tensors and has_plain_memory and sync.combine == Mixing()
 
 
 def keeps_replicas_equal(plan: Plan) -> bool:

@@ -67,8 +67,8 @@ class Hierarchical(Topology):
     Args:
         local: ranks per machine, at least 1; consecutive ranks share a machine.
         between: the topology between the ``n / local`` machines.
-        one_sender: whether the ranks of a machine hold one replica, and the first sends its whole messages.
-            :meth:`Plan.across_machines` sets this.
+        one_sender: whether the ranks of a machine hold one replica, and act as one sender. They divide quantized
+            and exact gradients among them, and the first sends all other messages. :meth:`Plan.across_machines` sets this.
 
     Raises:
         ValueError: an argument outside its range; from ``check``, a world size that ``local`` does not divide or

@@ -2,6 +2,7 @@
 
 import copy
 import warnings
+from unittest import mock
 
 import pytest
 import torch
@@ -51,6 +52,10 @@ def leaving(run, ranks):
     return sum(world.ledger.crossing for world in run.worlds[:ranks])
 
 
+def has_gradients_in_shares(run):
+    return "gradients_in_shares" in run.engines[0].state_dict()
+
+
 def machines_for(plan):
     try:
         plan.check(4)
@@ -72,6 +77,11 @@ def test_machines_equal_single_ranks_with_their_batches(name):
     single = simulation(plan, count, batches=DEVICES).run(STEPS).finish()
     machines = simulation(across, count * DEVICES, per_machine=DEVICES).run(STEPS).finish()
     assert torch.equal(weights(machines)[::DEVICES], weights(machines)[1::DEVICES])
+    if has_gradients_in_shares(machines):
+        # test_shares_of_whole_blocks_change_no_bit covers the shares. A run of 0.5.0 continues without them.
+        assert leaving(machines, DEVICES) <= 1.1 * leaving(single, 1)
+        with mock.patch.object(dopt.Engine, "gradients_in_shares", False):
+            machines = simulation(across, count * DEVICES, per_machine=DEVICES).run(STEPS).finish()
     if across.has_one_sender:
         assert torch.equal(weights(machines)[::DEVICES], weights(single))
         assert machines.worlds[0].ledger.crossing == leaving(single, 1)
@@ -81,6 +91,45 @@ def test_machines_equal_single_ranks_with_their_batches(name):
     is_exact = all(sync.codec.exact for sync in plan)
     assert (weights(machines)[::DEVICES] - weights(single)).norm() <= (1e-5 if is_exact else 0.5) * way
     assert leaving(machines, DEVICES) <= 1.25 * leaving(single, 1)
+
+
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("codec", [dopt.Identity(), dopt.Int8(8), dopt.Int4(8), dopt.Sign(8)], ids=repr)
+def test_shares_of_whole_blocks_change_no_bit(codec, count):
+    plan = plans.compressed_ddp(codec)
+    single = simulation(plan, count, batches=DEVICES).run(STEPS)
+    machines = simulation(plan.across_machines(DEVICES), count * DEVICES, per_machine=DEVICES).run(STEPS)
+    for device in range(DEVICES):
+        assert torch.equal(weights(machines)[device::DEVICES], weights(single))
+        assert DEVICES * machines.worlds[device].ledger.crossing == leaving(single, 1)
+    share, whole = (run.engines[0].channels("gradients")[0].tensors() for run in (machines, single))
+    assert [DEVICES * len(each) for each in share.values()] == [len(each) for each in whole.values()]
+
+
+def test_a_short_last_share_is_padded():
+    plan = plans.compressed_ddp(dopt.Int8(1))
+    machines = simulation(plan.across_machines(5), 10).run(STEPS)
+    torch.testing.assert_close(weights(machines)[::5], weights(simulation(plan, 2, batches=5).run(STEPS)))
+
+
+def resume(resumed, whole):
+    lockstep([engine.wait_pending() for engine in whole.engines])
+    for rank, replica in enumerate(resumed.replicas):
+        for name, weight in replica.items():
+            weight.data.copy_(whole.replicas[rank][name])
+        resumed.optimizers[rank].load_state_dict(copy.deepcopy(whole.optimizers[rank].state_dict()))
+        resumed.engines[rank].load_state_dict(copy.deepcopy(whole.engines[rank].state_dict()))
+
+
+@pytest.mark.parametrize("in_shares", [True, False])
+def test_a_resumed_run_keeps_the_senders_of_its_gradients(in_shares):
+    plan = plans.compressed_ddp().across_machines(2)
+    with mock.patch.object(dopt.Engine, "gradients_in_shares", in_shares):
+        whole = simulation(plan, 6).run(3)
+    resumed = simulation(plan, 6)
+    resume(resumed, whole)
+    assert has_gradients_in_shares(resumed) == in_shares
+    assert torch.equal(weights(resumed.run(3)), weights(whole.run(3)))
 
 
 @pytest.mark.parametrize("options", [{}, {"order": "awc"}, {"rounds": 2}, {"correction": "gradient_tracking"}], ids=str)
@@ -113,14 +162,9 @@ def test_a_resumed_run_keeps_its_levels(make, began_earlier):
     earlier, present = make()
     whole = simulation(earlier if began_earlier else present, 8).run(3)
     resumed = simulation(present, 8)
-    lockstep([engine.wait_pending() for engine in whole.engines])
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
-        for rank in range(8):
-            for name, weight in resumed.replicas[rank].items():
-                weight.data.copy_(whole.replicas[rank][name])
-            resumed.optimizers[rank].load_state_dict(copy.deepcopy(whole.optimizers[rank].state_dict()))
-            resumed.engines[rank].load_state_dict(copy.deepcopy(whole.engines[rank].state_dict()))
+        resume(resumed, whole)
     assert any("continues as it began" in str(each.message) for each in said) == began_earlier
     assert torch.equal(weights(resumed.run(3)), weights(whole.run(3)))
 

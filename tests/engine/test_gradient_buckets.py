@@ -98,7 +98,7 @@ def test_watching_changes_the_time_of_sending_and_nothing_else(ranks: Ranks, nam
     assert len({tuple(order) for _, order, _ in soon}) == 1
 
 
-@pytest.mark.parametrize("name", ["exact", "top-k", "low rank"])
+@pytest.mark.parametrize("name", ["exact", "top-k", "low rank", "two parts"])
 def test_tensors_that_some_ranks_do_not_use_hold_nobody_up(ranks: Ranks, name: str) -> None:
     late, soon = (ranks(train, 4, PLANS[name], watch, 6, True) for watch in (False, True))
     for (weights, _, _), (again, _, _) in zip(late, soon, strict=True):
@@ -138,7 +138,8 @@ def test_ranks_exchange_flags_only_if_one_has_something_to_say(ranks: Ranks) -> 
     for (weights, every, heard), (again, few, same) in zip(always, seldom, strict=True):
         assert torch.equal(weights, again)
         assert every == list(range(12))
-        assert few == [0, 1, 4, 5, 6, 8, 9]  # until a step in which no rank had
+        # In step 0 they also agree on the order of the buckets.
+        assert few == [0, 0, 1, 4, 5, 6, 8, 9]  # until a step in which no rank had
         assert heard == same == [step == 8 for step in range(12)]
 
 

@@ -25,7 +25,9 @@ MODEL_BYTES = 4 * LAYERS * WIDTH**2
 STEP_SECONDS = 0.5
 BUCKET_MB = 0.25
 """The peers' buckets are scaled down with the model, so that they overlap as they would with a large one."""
-UNTIMED, TIMED = 4, 4
+UNTIMED, TIMED = 3, 4
+WITH_ROUNDS = 16
+"""Both numbers for methods with rounds, which must be timed over whole ones."""
 
 
 class _Computes(torch.autograd.Function):
@@ -82,6 +84,10 @@ def _strategy(method: str) -> Any:
         return DDPStrategy(bucket_cap_mb=100)
     if method == "two_levels":
         return dopt.ReplicaStrategy(dopt.Sync(what=dopt.Gradients(bucket_mb=BUCKET_MB)))
+    if method == "two_levels_fp16":
+        return dopt.ReplicaStrategy(dopt.Sync(what=dopt.Gradients(bucket_mb=BUCKET_MB), codec=dopt.FP16()))
+    if method in ("int8", "int4"):
+        return dopt.CompressedDDPStrategy(method)
     if method == "powersgd":
         return dopt.ReplicaStrategy(plan=method)
     return method
@@ -106,7 +112,8 @@ def _rank(method: str, place: dict[str, int], servers: int, results: Path) -> No
     os.environ.update({name: str(value) for name, value in place.items()}, GLOO_SOCKET_IFNAME="eth0")
     torch.manual_seed(0)
     network = Network(method)
-    steps = UNTIMED + TIMED + 1
+    untimed, timed = (WITH_ROUNDS, WITH_ROUNDS) if method in ("slow_link", "pooled") else (UNTIMED, TIMED)
+    steps = untimed + timed + 1
     if method == "decent_dp":
         _with_decent_dp(network, steps)
     else:
@@ -115,8 +122,8 @@ def _rank(method: str, place: dict[str, int], servers: int, results: Path) -> No
         samples: Any = torch.randn(1024, WIDTH)
         trainer.fit(network, torch.utils.data.DataLoader(samples, 2))
     if place["RANK"] == 0:
-        (began, before), (ended, after) = network.marks[UNTIMED], network.marks[-1]
-        found = {"models": (after - before) / TIMED / MODEL_BYTES, "step": (ended - began) / TIMED / STEP_SECONDS}
+        (began, before), (ended, after) = network.marks[untimed], network.marks[-1]
+        found = {"models": (after - before) / timed / MODEL_BYTES, "step": (ended - began) / timed / STEP_SECONDS}
         (results / method).write_text(json.dumps(found))
 
 

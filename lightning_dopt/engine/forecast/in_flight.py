@@ -183,7 +183,10 @@ def _of_exchange(channel: Channel) -> Need:
     if isinstance(channel, SiteChannel):
         vector = _vector(channel.lane)
         between = _of_exchange(channel.between)
-        return Need(vector // channel.inside.size + between.held, max(between.brief, vector))
+        share = vector // channel.inside.size
+        if channel.sync.what.slot == "gradients" and channel.lane.numel % channel.inside.size == 0:
+            share = 0
+        return Need(share + between.held, max(between.brief, vector))
     if channel.world.size == 1:
         return Need()
     if channel.sums:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from typing_extensions import override
 
@@ -32,6 +32,7 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.processes import rendezvous
 from lightning_dopt.processes.speeds import Speeds
 from lightning_dopt.strategies.base import checks
+from lightning_dopt.strategies.base._private_dynamo import can_cut_graphs, graphs_cut_at
 from lightning_dopt.strategies.base.clipping import clips_for
 from lightning_dopt.strategies.base.loop import Loop, TrainerLoop
 from lightning_dopt.strategies.base.meter import Meter
@@ -291,6 +292,7 @@ class LoopDriver:
         engine = self.engine
         position = self.position(optimizer)
         self._refuse_second_step(position)
+        has_backward = closure is not ignore
         closure = self.writes.before_update(closure)
         if self.idle:
             return closure
@@ -298,7 +300,7 @@ class LoopDriver:
         def closure_and_sync() -> Any:
             self._stepping = position
             if self._watches:
-                self.watch_gradients()
+                self.watch_gradients(with_scale=has_backward)
             out = first_pass(engine, closure) if engine.corrections else closure()
             if engine.passes == 2:
                 second_pass(engine, closure, self.module, self.group(position))
@@ -329,11 +331,33 @@ class LoopDriver:
         self._note_gradients(position)
         self.engine.run(self.engine.accept_gradients(self.group(position)))
 
-    def watch_gradients(self) -> None:
-        """Let gradient syncs start during the next backward pass, if an optimizer steps after it."""
-        # With a scale, ranks must first agree that all gradients are finite.
-        if self._stepping is not None and self._loss_scale() is None:
-            self.engine.watch_gradients(self.group(self._stepping))
+    def watch_gradients(self, with_scale: bool = False) -> None:
+        """Let gradient syncs start during the next backward pass, if an optimizer steps after it.
+
+        Args:
+            with_scale: Whether they may also do so under loss scaling, which costs a copy of their memories.
+        """
+        if self._stepping is None:
+            return
+        group = self.group(self._stepping)
+        scale = self._loss_scale()
+        if scale is None or (with_scale and self.engine.half.streaming(group) is not None):
+            self.engine.watch_gradients(group, scale=scale)
+
+    def forward_context(self) -> AbstractContextManager[None]:
+        """Return the context for a forward pass, in which compiled graphs are cut at the buckets that leave during backward."""
+        gradient = self.engine.half.streaming(0) if self._watches else None
+        if gradient is None or not gradient.runner.sync.what.bucket_mb or not can_cut_graphs():
+            return nullcontext()
+        return graphs_cut_at(int(1e6 * gradient.runner.sync.what.bucket_mb))
+
+    def before_backward(self, loss: Tensor) -> None:
+        """Name the loss from which all further gradients of this step come, so that no bucket waits for others."""
+        if self._stepping is None:
+            return
+        gradient = self.engine.half.streaming(self.group(self._stepping))
+        if gradient is not None:
+            gradient.expect_only(loss)
 
     def after_backward(self) -> None:
         """Synchronize now, if an optimizer steps after this backward pass, so that hooks see mean gradients."""
@@ -527,6 +551,11 @@ class PlanDriver(LoopDriver):
         self._has_warned_of_silence = checks.warn_of_silence(self.engine, steps, self.engine.world.size)
         checks.warn_of_dense_run(self.engine.plan, steps)
         warn_of_few_rounds(self.engine.plan, self.trainer)
+        if _private.is_compiled(self.module) and self.engine.half.streaming(0) is not None and not can_cut_graphs():
+            rank_zero_warn(
+                "with this version of torch, a compiled module does not overlap its gradients with the backward pass; "
+                "compile each of its blocks instead, or update torch"
+            )
 
     def _watch_masks(self) -> None:
         """Look for masked gradients after the backward pass only if the user has code that runs there."""

@@ -31,6 +31,7 @@ from lightning_dopt.lightning import (
     TrainerFn,
     TrainerStatus,
     _private,
+    is_overridden,
 )
 from lightning_dopt.plan import Plan, StateDtype, Sync
 from lightning_dopt.processes.stop_signal import StopSignal
@@ -532,7 +533,8 @@ class ReplicaStrategy(Collectives):
             return skipped_loss(self.root_device)
         self.driver.before_step()
         if self._manual is None:
-            return super().training_step(*args, **kwargs)
+            with self.driver.forward_context():
+                return super().training_step(*args, **kwargs)
         self._manual.begin_batch()
         output = super().training_step(*args, **kwargs)
         self._manual.end_batch()
@@ -541,9 +543,11 @@ class ReplicaStrategy(Collectives):
 
     @override
     def pre_backward(self, closure_loss: torch.Tensor) -> None:
-        """Under manual optimization, look at what the module has done to its gradients."""
+        """Look for unused parameters, or under manual optimization at what the module has done to its gradients."""
         if self._manual is not None:
             self._manual.before_backward()
+        elif self.driver is not None and not is_overridden("backward", self.lightning_module):
+            self.driver.before_backward(closure_loss)
 
     @override
     @contextmanager

@@ -1,0 +1,76 @@
+"""Moves buckets of gradients from hop to hop, so that a second phase travels while backward still computes.
+
+A hop is one transfer: the mean within a machine, or a phase between machines. Each wait follows from the sizes and the order of
+the buckets, and never from a clock. So all ranks launch in one order across all communicators, as NCCL demands.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from lightning_dopt.comm.world import Comm
+from lightning_dopt.engine.lane_runner import LaneRunner
+
+
+@dataclass
+class _Travelling:
+    lane: LaneRunner
+    behind: int = 0
+    """The gradients that have been sent since its present hop began."""
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the hop has had its time. It takes longer only if the link is slower than backward, and is busy meanwhile."""
+        is_inside = self.lane.channel.begins_inside and self.lane.flights[-1].is_on_first_hop
+        return is_inside or 2 * self.behind >= self.lane.lane.numel
+
+
+class Hops:
+    """The buckets of one step that have not yet begun their last hop between machines."""
+
+    def __init__(self) -> None:
+        self._travelling: list[_Travelling] = []
+
+    def after_send(self, lane: LaneRunner) -> Comm[None]:
+        """Start the next hop of the earlier buckets that are due."""
+        # The newest has the shortest wait, and then keeps the link busy during the longer ones.
+        for earlier in reversed(self._travelling):
+            earlier.behind += lane.lane.numel
+            if earlier.is_due:
+                earlier.behind = 0
+                yield from earlier.lane.flights[-1].advance()
+        self._travelling.append(_Travelling(lane))
+        self._travelling = [each for each in self._travelling if _has_more_to_send(each.lane)]
+
+
+def complete(lanes: Sequence[LaneRunner]) -> Comm[None]:
+    """After backward, start all remaining hops, and decode each bucket while later ones still travel."""
+    for lane in lanes:
+        yield from lane.leave_site()
+    while sending := [lane for lane in lanes if _has_more_to_send(lane)]:
+        for lane in sending:
+            yield from lane.flights[-1].advance()
+    flights = [lane.flights[-1] for lane in lanes if _may_advance(lane)]
+    for k, flight in enumerate(flights):
+        yield from flight.advance()
+        # A gather within the machine needs memory for a whole bucket, so at most two are pending.
+        if k > 0:
+            yield from flights[k - 1].finish()
+
+
+def _may_advance(lane: LaneRunner) -> bool:
+    # Messages with checksums are left to the sync's runner, which undoes the memories if one is damaged.
+    return bool(lane.flights) and not (lane.channel.checksum or lane.channel.sends_serially)
+
+
+def _has_more_to_send(lane: LaneRunner) -> bool:
+    """Return whether a bucket starts another transfer between machines after its present hop."""
+    if not lane.flights or lane.flights[-1].is_complete:
+        return False
+    flight = lane.flights[-1]
+    channel = lane.channel
+    if channel.begins_inside and flight.is_on_first_hop:
+        return True
+    slow_hops_begun = flight.done + 1 - channel.begins_inside
+    return _may_advance(lane) and slow_hops_begun < flight.hops - 2 * channel.fast_hops
