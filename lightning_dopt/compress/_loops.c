@@ -48,6 +48,50 @@ void add_codes(int64_t rows, int64_t width, float *restrict flat, const int8_t *
     }
 }
 
+/* A whole message of Int8 or Int4: a step for each block, then the codes. Int4 needs room for d codes in `spare`. */
+void pack_integers(int64_t d, int64_t block, float levels, const float *x, uint8_t *payload, int8_t *spare)
+{
+    uint8_t *packed = payload + 4 * ((d + block - 1) / block);
+    int8_t *codes = spare ? spare : (int8_t *)packed;
+    for (int64_t first = 0; first < d; first += block, payload += 4) {
+        int64_t width = d - first < block ? d - first : block;
+        Word peak;
+        peaks(1, width, (const int32_t *)(x + first), &peak.bits);
+        float step = peak.number / levels;
+        step = step < 0x1p-126f ? 0x1p-126f : step;
+        memcpy(payload, &step, 4);
+        float factor = 1.0f / step;
+        rounded(1, width, x + first, &factor, codes + first);
+    }
+    if (!spare)
+        return;
+    int64_t half = (d + 1) / 2;
+    for (int64_t i = 0; i < d - half; i++)
+        packed[i] = (uint8_t)((codes[i] & 15) | (uint8_t)codes[half + i] << 4);
+    if (d % 2)
+        packed[half - 1] = codes[half - 1] & 15;
+}
+
+/* flat += weight times a message of pack_integers */
+void add_integers(int64_t d, int64_t block, float weight, float *flat, const uint8_t *payload, int8_t *spare)
+{
+    const uint8_t *packed = payload + 4 * ((d + block - 1) / block);
+    const int8_t *codes = spare ? spare : (const int8_t *)packed;
+    if (spare) {
+        int64_t half = (d + 1) / 2;
+        for (int64_t i = 0; i < half; i++)
+            spare[i] = (int8_t)(((packed[i] & 15) ^ 8) - 8);
+        for (int64_t i = 0; i < d - half; i++)
+            spare[half + i] = (int8_t)((packed[i] >> 4 ^ 8) - 8);
+    }
+    for (int64_t first = 0; first < d; first += block, payload += 4) {
+        float step;
+        memcpy(&step, payload, 4);
+        float factor = step * weight;
+        add_codes(1, d - first < block ? d - first : block, flat + first, codes + first, &factor);
+    }
+}
+
 /* factor x, at most 1 in magnitude, rounded to 0 or to a signed power of two from 2^-6; the code of 2^-6 is 1. */
 void powers(int64_t rows, int64_t width, const float *restrict x, const float *restrict factors, int8_t *restrict codes)
 {

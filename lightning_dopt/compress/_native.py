@@ -99,6 +99,19 @@ def run(name: str, *arguments: Tensor) -> None:
     getattr(_state["library"], name)(ctypes.c_int64(rows), ctypes.c_int64(width), *pointers)
 
 
+def run_on_message(name: str, flat: Tensor, payload: Tensor, block: int, number: float, bits: int) -> None:
+    """Call ``pack_integers`` or ``add_integers``. Small messages spend most of their time in calls, and this takes one."""
+    spare = payload.new_empty(flat.numel()) if bits == 4 else None
+    getattr(_state["library"], name)(
+        ctypes.c_int64(flat.numel()),
+        ctypes.c_int64(block),
+        ctypes.c_float(number),
+        ctypes.c_void_p(flat.data_ptr()),
+        ctypes.c_void_p(payload.data_ptr()),
+        ctypes.c_void_p(None if spare is None else spare.data_ptr()),
+    )
+
+
 def at_least(flat: Tensor, threshold: float, room: int) -> Tensor | None:
     """Positions of the elements with ``|x| >= threshold``, or NaN, ascending; ``None`` if about ``room`` or more."""
     found = torch.empty(room, dtype=torch.int64)

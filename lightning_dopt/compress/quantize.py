@@ -10,10 +10,12 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_flag, check_int
 from lightning_dopt._utils.random import key
 from lightning_dopt.compress import _fused as fused
+from lightning_dopt.compress import _native as native
 from lightning_dopt.compress._wire import (
     FlatCompressor,
     add_scaled,
     block_count,
+    check_length,
     pack_nibbles,
     peaks,
     section,
@@ -196,7 +198,42 @@ class Dither:
         return words.view(torch.int16)[:count].bitwise_or_(1)
 
 
-class Int8(Blockwise):
+class _Integers(Blockwise):
+    """A message of float32 steps, and then codes of 8 or 4 bits."""
+
+    _bits: int
+
+    def pack(self, flat: Tensor, seed: int) -> Tensor:
+        """Steps, then codes."""
+        payload = flat.new_empty(self.payload_bytes(flat.shape), dtype=torch.uint8)
+        if not self.stochastic and native.available(flat):
+            native.run_on_message("pack_integers", flat, payload, self.block, self._levels, self._bits)
+            return payload
+        steps, packed = self._sections(payload, flat)
+        if self._bits == 8:
+            self._quantize(flat, steps, packed.view(torch.int8), seed)
+        else:
+            codes = torch.empty_like(flat, dtype=torch.int8)
+            self._quantize(flat, steps, codes, seed)
+            pack_nibbles(codes, packed)
+        return payload
+
+    def unpack_add(self, payload: Tensor, flat: Tensor, weight: float, seed: int) -> None:
+        """Add step times code."""
+        if native.available(flat) and payload.is_cpu and payload.is_contiguous():
+            check_length(self, payload, flat.shape)
+            native.run_on_message("add_integers", flat, payload, self.block, weight, self._bits)
+            return
+        steps, packed = self._sections(payload, flat)
+        codes = packed.view(torch.int8) if self._bits == 8 else unpack_nibbles(packed, flat.numel())
+        add_scaled(flat, codes, steps, self.block, weight)
+
+    def _sections(self, payload: Tensor, flat: Tensor) -> tuple[Tensor, Tensor]:
+        blocks = block_count(flat.shape, self.block)
+        return section(payload, 0, blocks, torch.float32), payload[4 * blocks :]
+
+
+class Int8(_Integers):
     """One byte per element with a float32 scale per ``block`` elements: ``d + 4 ceil(d / block)`` bytes.
 
     Codes from -127 to 127. With the default block the error of an element is below 0.4 % of the largest one of its block.
@@ -210,6 +247,7 @@ class Int8(Blockwise):
     """
 
     _levels = 127
+    _bits = 8
 
     def __init__(self, block: int = 256, stochastic: bool = False) -> None:
         super().__init__(block, stochastic)
@@ -218,22 +256,8 @@ class Int8(Blockwise):
         """``4 ceil(d / block) + d``."""
         return 4 * block_count(shape, self.block) + numel(shape)
 
-    def pack(self, flat: Tensor, seed: int) -> Tensor:
-        """Steps, then codes."""
-        blocks = block_count(flat.shape, self.block)
-        payload = torch.empty(4 * blocks + flat.numel(), dtype=torch.uint8, device=flat.device)
-        codes = payload[4 * blocks :].view(torch.int8)
-        self._quantize(flat, section(payload, 0, blocks, torch.float32), codes, seed)
-        return payload
 
-    def unpack_add(self, payload: Tensor, flat: Tensor, weight: float, seed: int) -> None:
-        """Add step times code."""
-        blocks = block_count(flat.shape, self.block)
-        steps = section(payload, 0, blocks, torch.float32)
-        add_scaled(flat, payload[4 * blocks :].view(torch.int8), steps, self.block, weight)
-
-
-class Int4(Blockwise):
+class Int4(_Integers):
     """Half a byte per element with a float32 scale per ``block`` elements: ``ceil(d / 2) + 4 ceil(d / block)`` bytes.
 
     Codes from -7 to 7, two per byte: the first half of the vector in the low nibbles, the second in the high ones.
@@ -247,6 +271,7 @@ class Int4(Blockwise):
     """
 
     _levels = 7
+    _bits = 4
 
     def __init__(self, block: int = 128, stochastic: bool = False) -> None:
         super().__init__(block, stochastic)
@@ -254,18 +279,3 @@ class Int4(Blockwise):
     def payload_bytes(self, shape: Shape) -> int:
         """``4 ceil(d / block) + ceil(d / 2)``."""
         return 4 * block_count(shape, self.block) + (numel(shape) + 1) // 2
-
-    def pack(self, flat: Tensor, seed: int) -> Tensor:
-        """Steps, then nibbles."""
-        blocks = block_count(flat.shape, self.block)
-        payload = torch.empty(self.payload_bytes(flat.shape), dtype=torch.uint8, device=flat.device)
-        codes = torch.empty(flat.numel(), dtype=torch.int8, device=flat.device)
-        self._quantize(flat, section(payload, 0, blocks, torch.float32), codes, seed)
-        pack_nibbles(codes, payload[4 * blocks :])
-        return payload
-
-    def unpack_add(self, payload: Tensor, flat: Tensor, weight: float, seed: int) -> None:
-        """Add step times code."""
-        blocks = block_count(flat.shape, self.block)
-        steps = section(payload, 0, blocks, torch.float32)
-        add_scaled(flat, unpack_nibbles(payload[4 * blocks :], flat.numel()), steps, self.block, weight)

@@ -113,6 +113,21 @@ def test_compiled_loops_give_the_same_bits(switches: Any, monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 @tools.needs_program("cc")
+@pytest.mark.parametrize("c", [Int8(), Int4(), Int8(1), Int4(7), Int4(10**6)], ids=repr)
+def test_whole_messages_in_c_give_the_same_bits(c: Compressor, monkeypatch: pytest.MonkeyPatch) -> None:
+    native.build()
+    switches = (lambda: monkeypatch.delenv("DOPT_COMPILE")), (lambda: monkeypatch.setenv("DOPT_COMPILE", "0"))
+    for d in (native.LEAST, native.LEAST + 1):
+        for x in signals(d).values():
+            same(c, x, 0, *switches)
+    assert native.available(x)
+    for bad in (torch.nan, torch.inf):
+        x[3] = bad
+        assert not c.roundtrip(x)[3].isfinite()
+
+
+@pytest.mark.slow
+@tools.needs_program("cc")
 def test_loops_in_c_give_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     native.build()
     switches = (lambda: monkeypatch.delenv("DOPT_COMPILE")), (lambda: monkeypatch.setenv("DOPT_COMPILE", "0"))

@@ -86,7 +86,7 @@ def _strategy(method: str) -> Any:
         return dopt.ReplicaStrategy(dopt.Sync(what=dopt.Gradients(bucket_mb=BUCKET_MB)))
     if method == "two_levels_fp16":
         return dopt.ReplicaStrategy(dopt.Sync(what=dopt.Gradients(bucket_mb=BUCKET_MB), codec=dopt.FP16()))
-    if method in ("int8", "int4"):
+    if method == "int4":
         return dopt.CompressedDDPStrategy(method)
     if method == "powersgd":
         return dopt.ReplicaStrategy(plan=method)

@@ -19,9 +19,9 @@ from benchmarks.strategies.replica import node
 from benchmarks.support import ranks
 from lightning_dopt.engine.forecast import forecast, square_layers
 
-LAYOUTS = ((2, 1), (2, 4), (4, 2))
+LAYOUTS = ((4, 1), (2, 4), (4, 2))
 """Servers, and the devices of each."""
-LINKS = (0.25, 1, 4)
+LINKS = (1, 4)
 """The steps that one model takes on the link."""
 METHODS = {
     "ddp": "DDP",
@@ -29,12 +29,17 @@ METHODS = {
     "powersgd_hook": "DDP with torch's PowerSGD hook",
     "decent_dp": "Decent-DP",
     "two_levels": "exact all-reduce in two levels",
+    "two_levels_fp16": "the same in fp16",
     "gossip": '`"gossip"`',
     "compressed_ddp": '`"compressed_ddp"`',
+    "int4": "the same with `Int4()`",
     "powersgd": "`plans.powersgd()`",
+    "slow_link": '`"slow_link"`',
+    "pooled": '`"pooled"`',
 }
 FILE = tables.RESULTS / "servers.json"
 _COMMAND = "python -m benchmarks.strategies.replica.speed"
+_SPREAD = f"one run of {node.TIMED} steps, or of {node.WITH_ROUNDS} for methods with rounds"
 _COLUMNS = ["strategy", *(f"{servers} servers of {devices}" for servers, devices in LAYOUTS)]
 
 
@@ -48,7 +53,7 @@ def sent() -> tables.Table:
     rows = []
     for method, name in METHODS.items():
         rows.append([name, *(f"{runs[_key(method, layout, 1)]['models']:.2f}" for layout in LAYOUTS)])
-    return tables.Table(_COLUMNS, rows, _COMMAND, "CPU", f"one run of {node.TIMED} counted steps")
+    return tables.Table(_COLUMNS, rows, _COMMAND, "CPU", _SPREAD)
 
 
 def steps() -> tables.Table:
@@ -58,7 +63,7 @@ def steps() -> tables.Table:
     for method, name in METHODS.items():
         cells = [" / ".join(f"{runs[_key(method, layout, link)]['step']:.2f}" for link in LINKS) for layout in LAYOUTS]
         rows.append([name, *cells])
-    return tables.Table(_COLUMNS, rows, _COMMAND, "two CPU cores for all ranks", f"one run of {node.TIMED} timed steps")
+    return tables.Table(_COLUMNS, rows, _COMMAND, "two CPU cores for all ranks", _SPREAD)
 
 
 def at_scale() -> tables.Table:

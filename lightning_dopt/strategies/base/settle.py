@@ -26,8 +26,9 @@ Within = int | Literal["auto"] | None
 _BUCKET_MB = Gradients().bucket_mb
 _BUCKETS = 8
 """The last bucket of gradients travels after backward, so it should have no more than this part of them."""
-_MB_FOR_EACH_MACHINE = 0.25
-"""A bucket takes a message for each other machine. Smaller ones cost more in calls than their overlap saves."""
+_SMALLEST_MB = 0.25
+_MB_FOR_EACH_RANK = 0.1
+"""A machine sends a part of a bucket to each rank of the others. Smaller ones cost more in calls than their overlap saves."""
 
 
 @dataclass(frozen=True)
@@ -156,7 +157,7 @@ def _choose(given: Given, facts: Facts) -> _Choices:
         # With manual optimization, a batch may have several steps and no forward pass between them.
         choices = replace(choices, overlaps=getattr(module, "automatic_optimization", True))
     if machines.count > 1 and given.follows_machines:
-        choices = replace(choices, within=machines.size, bucket_mb=_bucket_mb(module, machines.count))
+        choices = replace(choices, within=machines.size, bucket_mb=_bucket_mb(module, machines))
     if facts.examples is not None and uncounted(given.plan):
         within = max(given.plan.within, choices.within)
         firsts = range(0, len(facts.examples), within)
@@ -203,11 +204,13 @@ def _patterns(plan: Any) -> list[str | None]:
     return [pattern for pattern in patterns if pattern != "*"]
 
 
-def _bucket_mb(module: nn.Module | None, machines: int) -> float:
+def _bucket_mb(module: nn.Module | None, machines: Machines) -> float:
     if module is None:
         return _BUCKET_MB
     nbytes = sum(p.nbytes for p in module.parameters() if p.requires_grad and not nn.parameter.is_lazy(p))
-    return min(max(round(nbytes / _BUCKETS / 1e6, 2), _MB_FOR_EACH_MACHINE * (machines - 1)), _BUCKET_MB)
+    other_ranks = (machines.count - 1) * machines.size
+    size = max(nbytes / _BUCKETS / 1e6, _MB_FOR_EACH_RANK * other_ranks, _SMALLEST_MB)
+    return min(round(size, 2), _BUCKET_MB)
 
 
 # ---------------------------------------------------------------------- their effects
