@@ -151,7 +151,7 @@ def add_e3m0(flat: Tensor, codes: Tensor, factors: Tensor) -> None:
     _add_powers(flat, codes, factors, 2.0**120)
 
 
-_IN_C = (peaks, rounded, powers, add_codes, add_e3m0)
+_IN_C = (peaks, powers, add_codes, add_e3m0)
 
 
 def add_e4m3(flat: Tensor, codes: Tensor, factors: Tensor) -> None:

@@ -29,7 +29,7 @@ void peaks(int64_t rows, int64_t width, const int32_t *x, int32_t *out)
 }
 
 /* round(factor x), ties to even. */
-void rounded(int64_t rows, int64_t width, const float *restrict x, const float *restrict factors, int8_t *restrict codes)
+static void rounded(int64_t rows, int64_t width, const float *restrict x, const float *restrict factors, int8_t *restrict codes)
 {
     for (int64_t r = 0; r < rows; r++, x += width, codes += width) {
         float factor = factors[r];

@@ -136,6 +136,10 @@ def peaks(x: Tensor, out: Tensor, scratch: Tensor | None) -> Tensor:
     if scratch is None:
         fused.run(fused.peaks, x, out)
         return out
+    if x.device.type not in ("cpu", "mps"):
+        # One pass over a GPU's memory instead of three.
+        torch.linalg.vector_norm(x, torch.inf, dim=1, out=out)
+        return out
     # Floats without a sign are ordered like their bits, and integers compare faster.
     torch.amax(torch.abs(x, out=scratch).view(torch.int32), dim=1, out=out.view(torch.int32))
     return out

@@ -114,7 +114,7 @@ class Blockwise(FlatCompressor):
         """Quantize the first blocks by compiled loops; returns their number."""
         tile = tile_of(self.block)
         if dither is None:
-            rows = fused.rows_of(flat, self.block, fused.rounded)
+            rows = fused.rows_of(flat, self.block)
         else:
             rows = fused.rows_of(flat, tile) * (tile // self.block)
         if rows:

@@ -140,7 +140,7 @@ def test_loops_in_c_give_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
                 same(c, x, 5, *switches)
     for d in (native.LEAST, native.LEAST + 24):  # no short block, and one of whole bytes
         same(Sign(64), signals(d)["gauss"], 5, *switches)
-    assert used == {"peaks", "rounded", "powers", "add_codes", "add_e3m0", "pack_signs", "add_signs", "add_rotated"}
+    assert used == {"peaks", "powers", "add_codes", "add_e3m0", "pack_signs", "add_signs", "add_rotated"}
 
 
 def test_without_a_c_compiler_nothing_changes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
