@@ -29,7 +29,7 @@ import lightning as L  # noqa: N812
 import torch
 import torch.distributed as dist
 
-MOST = 4
+MOST = 6
 """Ranks of the largest job."""
 _HOST = "127.0.0.1"
 

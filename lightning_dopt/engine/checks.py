@@ -12,7 +12,7 @@ from lightning_dopt._utils import later as _later
 from lightning_dopt.comm.checksum import digest
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress._wire import as_bytes
-from lightning_dopt.engine.nonfinite import is_finite
+from lightning_dopt.engine.nonfinite import all_finite, is_finite
 from lightning_dopt.flat.slots import Lane
 
 
@@ -53,7 +53,7 @@ class ParameterChecks:
         if checks_now:
             check([all(is_finite(tensor) for tensor in tensors)])
         else:
-            flags = [tensor.sum(dtype=torch.float64).isfinite() for tensor in tensors]
+            flags = [all_finite(tensor) for tensor in tensors]
             _later.read(torch.stack(flags).all(), check)
 
     def equal(self, lanes: Sequence[Lane], label: str, step: int) -> Comm[None]:

@@ -13,6 +13,8 @@ from lightning_dopt.flat.slots import Lane
 
 BUCKETS = 256
 """Numbers in a sketch; the relative error of a squared distance is about ``sqrt(2 / BUCKETS)``."""
+_PART = 2**21
+"""Elements that are summed at a time, since a sum in float64 first converts all of them."""
 
 
 def sketch(vectors: Sequence[Tensor], seed: int, buckets: int = BUCKETS) -> Tensor:
@@ -23,14 +25,15 @@ def sketch(vectors: Sequence[Tensor], seed: int, buckets: int = BUCKETS) -> Tens
     """
     device = vectors[0].device
     total = torch.zeros(buckets, dtype=torch.float64, device=device)
+    length = max(_PART // buckets, 1) * buckets
     for k, vector in enumerate(vectors):
         generator = torch.Generator().manual_seed(key(seed, k))
-        d = vector.numel()
-        rows = -(-d // buckets)
-        signed = torch.zeros(rows * buckets, dtype=torch.promote_types(vector.dtype, torch.float32), device=device)
-        signs = torch.randint(0, 2, (d,), generator=generator, dtype=torch.int8, device="cpu").to(device)
-        torch.mul(vector, signs.mul_(2).sub_(1), out=signed[:d])
-        total += signed.view(rows, buckets).sum(0, dtype=torch.float64)
+        signs = torch.randint(0, 2, (vector.numel(),), generator=generator, dtype=torch.int8, device="cpu").to(device)
+        signs.mul_(2).sub_(1)
+        for start in range(0, len(vector), length):
+            signed = vector[start : start + length] * signs[start : start + length]
+            signed = torch.nn.functional.pad(signed, (0, -len(signed) % buckets))
+            total += signed.view(-1, buckets).sum(0, dtype=torch.float64)
     return total
 
 

@@ -18,7 +18,15 @@ _LARGEST = torch.finfo(torch.float32).max
 def is_finite(value: Tensor) -> bool:
     """Return whether all elements are finite."""
     # A finite sum proves it in one pass. The second pass is needed because finite elements can overflow in the sum.
-    return math.isfinite(float(value.sum())) or bool(value.isfinite().all())
+    return math.isfinite(float(value.sum())) or bool(all_finite(value))
+
+
+def all_finite(value: Tensor) -> Tensor:
+    """Return whether all elements are finite, as a flag on their device. It takes one pass and no copy."""
+    if not value.numel():
+        return value.new_ones((), dtype=torch.bool)
+    # The extremes keep NaN, and cannot overflow. For a sum in float64, CUDA would first convert the whole tensor.
+    return torch.stack(torch.aminmax(value)).isfinite().all()
 
 
 def any_nonfinite(gradients: Sequence[Tensor | None]) -> Tensor:

@@ -65,7 +65,8 @@ class SideStream:
         """Let the current stream wait for this one, and queue the checks of numbers that were computed here."""
         self._functions.current_stream().wait_stream(self._stream)
         for value, act in self._deferred_checks:
-            _later.read(value, act)
+            # The current stream may itself be a side stream, which training has not joined yet.
+            _later.check(value, act)
         self._deferred_checks.clear()
 
     def waiting(self, pending: Pending) -> Pending:

@@ -7,7 +7,8 @@ The device "far" keeps its tensors in host memory and computes with the CPU's ke
 * backward runs in a thread of the device; checkpoints are loaded to the host;
 * its streams are queues: :func:`launch` returns at once, and a blocking copy waits for the earlier work of its thread's stream;
 * its functions take only the arguments that those of the installed ``torch.cuda`` take;
-* its default backend has the rules of NCCL, see ``nccl.py``.
+* a reduction into another type takes the memory of a converted copy of its input;
+* its default backend has the rules of NCCL, see ``nccl.py``, and its streams, see ``nccl_streams.py``.
 
 These functions of ``torch.ops.far`` count what a GPU would cost:
 
@@ -34,7 +35,7 @@ from pathlib import Path
 import torch
 from lightning.pytorch.accelerators import Accelerator, AcceleratorRegistry
 
-from tests.support.pretended_gpu import batch_norm, nccl, streams
+from tests.support.pretended_gpu import batch_norm, nccl, nccl_streams, streams
 from tests.support.pretended_gpu.signatures import take_signatures
 from tests.support.pretended_gpu.streams import Event, Stream
 from tests.support.pretended_gpu.streams import launch as launch
@@ -124,6 +125,8 @@ torch.ops.load_library(build())
 FAR = torch.device("far", 0)
 torch._register_device_module("far", _functions())
 AcceleratorRegistry.register("far", Far)
+torch.Tensor.record_stream = streams.record_stream
 nccl.install(FAR)
+nccl_streams.install()
 batch_norm.install()
 torch.library.impl("aten::histc", "PrivateUse1", _histc)

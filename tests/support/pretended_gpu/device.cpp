@@ -19,6 +19,7 @@
 #include <atomic>
 #include <cstring>
 #include <ctime>
+#include <set>
 #include "queue.h"
 using at::Tensor; using c10::Device; using c10::IntArrayRef; using std::optional;
 namespace {
@@ -168,9 +169,15 @@ Tensor& set(Tensor& t, c10::Storage storage, int64_t offset, IntArrayRef size, I
   fit(t);
   return t;
 }
+// The present stream reads or writes a tensor. The gaps of a strided one count, too.
+void use(const Tensor& t, bool writes) {
+  if (!queue::watches || !t.numel()) return;
+  size_t end = at::detail::computeStorageNbytes(t.sizes(), t.strides(), t.itemsize(), t.storage_offset());
+  queue::use(t.storage().data(), {t.storage_offset() * t.itemsize(), end}, writes);
+}
 Tensor copy(const Tensor& from, const Tensor& to, bool non_blocking) {
-  if (!from.is_cpu()) queue::use(from.storage().data(), false);
-  if (!to.is_cpu()) queue::use(to.storage().data(), true);
+  if (!from.is_cpu()) use(from, false);
+  if (!to.is_cpu()) use(to, true);
   if (!inside && from.is_cpu() != to.is_cpu() && to.numel()) {
     // As with CUDA, the host converts the type.
     (to.is_cpu() ? bytes_down : bytes_up) += to.numel() * (to.is_cpu() ? from : to).itemsize();
@@ -189,7 +196,7 @@ Tensor copy_resize(const Tensor& from, const Tensor& to) {
   return copy(from, to, true);
 }
 c10::Scalar item(const Tensor& t) {
-  queue::use(t.storage().data(), false);
+  use(t, false);
   if (!inside) drain(reads);
   return host(t).item();
 }
@@ -220,6 +227,19 @@ bool skip_kernel(const c10::FunctionSchema& schema, torch::jit::Stack* stack) {
   return false;
 }
 
+// CUDA converts the whole input of a reduction to the type of the result, except from 16 bits to float32 (ReduceOpsUtils.h).
+size_t converted_bytes(const c10::FunctionSchema& schema, const c10::IValue* values) {
+  static const std::set<std::string> reductions{
+      "aten::sum", "aten::nansum", "aten::mean", "aten::prod", "aten::norm", "aten::linalg_vector_norm"};
+  if (!reductions.count(schema.name())) return 0;
+  const Tensor& input = values[0].toTensor();
+  auto type = at::isIntegralType(input.scalar_type(), true) ? at::kLong : input.scalar_type();
+  if (auto k = schema.argumentIndexWithName("out"); k && !input.is_complex()) type = values[*k].toTensor().scalar_type();
+  if (auto k = schema.argumentIndexWithName("dtype"); k && !values[*k].isNone()) type = values[*k].toScalarType();
+  bool widens_in_kernel = type == at::kFloat && input.is_floating_point() && input.itemsize() == 2;
+  return type == input.scalar_type() || widens_in_kernel ? 0 : input.numel() * c10::elementSize(type);
+}
+
 void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   const auto& name = op.schema().name();
   const auto& arguments = op.schema().arguments();
@@ -242,6 +262,7 @@ void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     }
   }
   if (!inside && waits_for_result(name, first)) drain(reads);
+  auto converted = memory.allocate(converted_bytes(op.schema(), first));
   if (only_launches && !inside && skip_kernel(op.schema(), stack)) return;
   optional<Drawing> drawing;
   if (!inside && op.hasTag(at::Tag::nondeterministic_seeded)) drawing.emplace();
@@ -281,6 +302,7 @@ std::vector<int64_t> waits() { return {reads.load(), uploads.load()}; }
 }
 TORCH_LIBRARY(far, m) {
   m.def("host", [](const Tensor& t) { return host(t); });
+  m.def("use", use);
   m.def("waits", waits);
   m.def("own_waits", []() { return own_waits; });
   m.def("copied", []() { return std::vector<int64_t>{bytes_down.load(), bytes_up.load()}; });

@@ -36,7 +36,7 @@ _splits = weakref.WeakKeyDictionary()
 """A counter of the splits of each default group."""
 
 
-def _is_nccl(group):
+def is_nccl(group):
     return "far:nccl" in dist.get_backend_config(group)
 
 
@@ -53,7 +53,7 @@ def _on_host(operation, device):
 
     def call(*args):
         group = dist.ProcessGroup.unbox(args[names.index("process_group")])
-        strict, originals = _is_nccl(group), {}
+        strict, originals = is_nccl(group), {}
 
         def alias(value):
             if isinstance(value, list):
@@ -120,14 +120,14 @@ def _with_mean_of_integers(tensor, op=dist.ReduceOp.SUM, group=None, async_op=Fa
 
 def _exchange(operations, start=dist.batch_isend_irecv):
     group = operations[0].group
-    if not operations[0].tensor.is_cpu and _is_nccl(group) and group.size() > 2 and group not in _connected:
+    if not operations[0].tensor.is_cpu and is_nccl(group) and group.size() > 2 and group not in _connected:
         raise RuntimeError("the first operation of a communicator would wait for all its ranks")
     return start(operations)
 
 
 def _split(*_):
     """``ncclCommSplit`` returns when all ranks of the parent have called it; here it raises instead of waiting for ever."""
-    if not _is_nccl(None):
+    if not is_nccl(None):
         raise AttributeError("'ProcessGroupGloo' object has no attribute 'perform_nocolor_split'")
     store = dist.distributed_c10d._get_default_store()
     name = f"split/{next(_splits.setdefault(dist.group.WORLD, itertools.count()))}"

@@ -20,17 +20,23 @@ struct Point {
   }
 };
 
-// An allocation, with the number of each stream's last operation that has read it, and that has written it.
+// The first byte of a tensor in its allocation, and the byte after its last.
+using Range = std::pair<size_t, size_t>;
+// For each stream, the number of its last operation on each range.
+using Uses = std::map<int64_t, std::map<Range, int64_t>>;
+
+// An allocation, with the operations that have read it and written it.
 struct Block {
   size_t nbytes;
   int64_t stream;
-  std::map<int64_t, int64_t> read, written;
+  Uses read, written;
   bool is_shared = false;  // by record_stream
 };
 
 inline std::mutex lock;
 inline auto& streams = *new std::vector<Point>(1);  // tensors outlive static objects
 inline auto& blocks = *new std::unordered_map<const void*, Block>;
+inline auto& freed = *new std::map<int64_t, std::vector<Block>>;  // since each stream's last allocation
 inline auto& races = *new std::vector<std::string>;
 inline auto& host = *new Point;  // what any thread has waited for
 inline thread_local int64_t current = 0;
@@ -53,28 +59,37 @@ inline void wait(const Point& point) {
   host.follow(point);
 }
 
-inline void check(const std::map<int64_t, int64_t>& earlier, int64_t stream, const char* what, size_t nbytes) {
-  for (auto [other, count] : earlier) {
-    if (other == stream || count <= std::max(streams[stream].done[other], host.done[other])) continue;
-    races.push_back("stream " + std::to_string(stream) + " " + what + " " + std::to_string(nbytes) +
-                    " bytes without waiting for stream " + std::to_string(other));
+inline void check(const Uses& earlier, Range range, int64_t stream, const char* what) {
+  for (const auto& [other, uses] : earlier) {
+    if (other == stream) continue;
+    int64_t awaited = std::max(streams[stream].done[other], host.done[other]);
+    for (auto [used, count] : uses) {
+      if (count <= awaited || used.second <= range.first || range.second <= used.first) continue;
+      races.push_back("stream " + std::to_string(stream) + " " + what + " " + std::to_string(range.second - range.first) +
+                      " bytes without waiting for stream " + std::to_string(other));
+      break;
+    }
   }
 }
 
-inline void use(const void* memory, bool writes) {
-  if (!watches) return;
+inline void use(const void* memory, Range range, bool writes) {
   std::lock_guard held(lock);
   auto found = blocks.find(memory);
   if (found == blocks.end()) return;
   Block& block = found->second;
-  check(block.written, current, writes ? "writes" : "reads", block.nbytes);
-  if (writes) check(block.read, current, "writes", block.nbytes);
-  (writes ? block.written : block.read)[current] = ++streams[current].done[current];
+  check(block.written, range, current, writes ? "writes" : "reads");
+  if (writes) check(block.read, range, current, "writes");
+  (writes ? block.written : block.read)[current][range] = ++streams[current].done[current];
 }
 
 inline void* allocate(size_t nbytes) {
   void* memory = aligned_alloc(512, (nbytes + 511) / 512 * 512);
   std::lock_guard held(lock);
+  for (const Block& block : freed[current]) {
+    check(block.read, {0, block.nbytes}, current, "may reuse");
+    check(block.written, {0, block.nbytes}, current, "may reuse");
+  }
+  freed[current].clear();
   blocks[memory] = Block{nbytes, current};
   peak = std::max(peak, allocated += nbytes);
   return memory;
@@ -86,10 +101,7 @@ inline void release(void* memory) {
   {
     std::lock_guard held(lock);
     Block& block = blocks.at(memory);
-    if (!block.is_shared) {
-      check(block.read, block.stream, "may reuse", block.nbytes);
-      check(block.written, block.stream, "may reuse", block.nbytes);
-    }
+    if (watches && !block.is_shared) freed[block.stream].push_back(block);
     allocated -= block.nbytes;
     blocks.erase(memory);
   }

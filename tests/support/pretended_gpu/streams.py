@@ -93,5 +93,10 @@ def current_stream(device=None):
     return Stream(number=torch.ops.far.current_stream())
 
 
+def record_stream(tensor, stream, record=torch.Tensor.record_stream):
+    """``Tensor.record_stream``, which takes only torch's own class of streams."""
+    record(tensor, torch.Stream(stream_id=stream.stream_id, device_index=0, device_type=Stream.device_type))
+
+
 def synchronize(device=None):
     torch.ops.far.host_waits(torch.ops.far.reach_all())
