@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.flat.slots import Field, real
+from lightning_dopt.flat.slots import Field, add_each, real
 from lightning_dopt.outer.pooled import Pooled, TensorStep
 from lightning_dopt.outer.roles import Role
 
@@ -79,50 +79,70 @@ class GradientSums:
         rate = "learning rate" if self._rule.lr is None else "schedule"
         return f"pooled replaces the update of {kinds} by one shared step in each round, and keeps only its {rate} and weight decay"
 
-    def _held(self, optimizer: Optimizer) -> Iterator[tuple[_Sum, Tensor, dict[str, Any]]]:
+    def _held(self, optimizer: Optimizer) -> Iterator[tuple[dict[str, Any], list[tuple[_Sum, Tensor]]]]:
+        """Yield each group that has trained parameters, with these and their sums."""
+        names = self._names
         for group in optimizer.param_groups:
-            for parameter in group["params"]:
-                if id(parameter) in self._names:
-                    yield self._sums[self._names[id(parameter)]], parameter, group
+            if held := [(self._sums[names[id(p)]], p) for p in group["params"] if id(p) in names]:
+                yield group, held
 
     # ------------------------------------------------------------------ in each step
 
     @torch.no_grad()
     def take(self, optimizer: Optimizer) -> None:
         """Add the gradients to the sums, and hide them until :meth:`give_back`."""
-        for total, parameter, group in self._held(optimizer):
-            total.batches += 1
-            if parameter.grad is None:
+        is_scaled = any(getattr(optimizer, name, None) is not None for name in ("grad_scale", "found_inf"))
+        for group, held in self._held(optimizer):
+            sums = []
+            parameters = []
+            gradients = []
+            for total, parameter in held:
+                total.batches += 1
+                gradient = parameter.grad
+                if gradient is None:
+                    continue
+                if total.gradient is None:
+                    total.gradient = torch.zeros_like(
+                        parameter, dtype=torch.promote_types(parameter.dtype, torch.float32)
+                    )
+                sums.append(total.gradient)
+                parameters.append(parameter)
+                gradients.append(gradient)
+                parameter.grad = None
+            if not sums:
                 continue
-            gradient = _unscaled(parameter.grad, optimizer)
-            if total.gradient is None:
-                total.gradient = torch.zeros_like(parameter, dtype=torch.promote_types(parameter.dtype, torch.float32))
-            total.gradient.add_(gradient, alpha=-1 if group.get("maximize") else 1)
+            self._hidden += zip(parameters, gradients, strict=True)
+            sign = -1 if group.get("maximize") else 1
+            if is_scaled or any(gradient.is_sparse for gradient in gradients):
+                # Unscaling copies, so it takes one tensor at a time.
+                for summed, gradient in zip(sums, gradients, strict=True):
+                    summed.add_(_unscaled(gradient, optimizer), alpha=sign)
+            else:
+                add_each(sums, gradients, sign)
             if group.get("weight_decay") and _decays_by_gradient(optimizer, group):
-                total.gradient.add_(parameter, alpha=group["weight_decay"])
-            self._hidden.append((parameter, parameter.grad))
-            parameter.grad = None
+                add_each(sums, parameters, group["weight_decay"])
 
     def give_back(self, *_: Any) -> None:
         """Show the gradients again, for the hooks after a step."""
-        while self._hidden:
-            parameter, gradient = self._hidden.pop()
+        for parameter, gradient in self._hidden:
             parameter.grad = gradient
+        self._hidden.clear()
 
     def stepped(self) -> None:
         """Count the learning rates of a step. That includes skipped ones, so that all replicas count alike."""
         for optimizer in self._optimizers:
-            for total, _, group in self._held(optimizer):
+            for group, held in self._held(optimizer):
                 if group.get("lr") is None or (group["lr"] and not self._factor):
                     kind = type(optimizer).__name__
                     raise RefusalError(
                         f"pooled: follows the schedule of {kind}; create it with its peak rate as lr=..."
                     )
                 rate = float(group["lr"])
-                total.steps += 1
-                total.rates += self._factor * rate
-                if not _decays_by_gradient(optimizer, group):
-                    total.decay += rate * (group.get("weight_decay") or 0.0)
+                decay = 0.0 if _decays_by_gradient(optimizer, group) else rate * (group.get("weight_decay") or 0.0)
+                for total, _ in held:
+                    total.steps += 1
+                    total.rates += self._factor * rate
+                    total.decay += decay
 
     # ------------------------------------------------------------------ in each round
 

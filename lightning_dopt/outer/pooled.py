@@ -13,8 +13,8 @@ With different data, the replicas' gradients nearly cancel. So all that is not l
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Hashable, Iterable, Sequence
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -24,6 +24,7 @@ from typing_extensions import override
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt._utils.products import matmul
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.flat import stacks
 from lightning_dopt.outer.newton_schulz import COEFFICIENTS
 from lightning_dopt.outer.optimizers import Outer
 
@@ -32,6 +33,8 @@ LONGEST_ROUND = 16
 _ITERATIONS = 5
 _SECOND_MOMENTUM = 0.9
 _ADAM_GAIN = 2.0
+_STACK_ON_CPU = 2**16
+"""Elements of a stack on a CPU, where the sixty calls for a small matrix also take longer than their arithmetic."""
 _VANISHED = 1e-3
 """A mean below this share of the velocity is what error feedback still sends for a tensor that has no gradient."""
 
@@ -95,47 +98,67 @@ class _PooledOptimizer(Optimizer):
         steps: Sequence[Any] | None = group.pop("steps", None)
         if steps is None:
             raise RefusalError('outer=Pooled(): this strategy sends no gradients to it; use strategy="pooled"')
-        for anchor, step in zip(group["params"], steps, strict=True):
-            self._move(anchor, TensorStep(*step), group["momentum"], group["bound"])
+        anchors = group["params"]
+        settings = {anchor: TensorStep(*step) for anchor, step in zip(anchors, steps, strict=True)}
+        for anchor in anchors:
+            self.state[anchor]["rounds"] = self.state[anchor].get("rounds", 0) + 1
 
-    def _move(self, anchor: Tensor, step: TensorStep, momentum: float, bound: float) -> None:
-        mean = anchor.grad
-        assert mean is not None
-        state = self.state[anchor]
-        rounds = state["rounds"] = state.get("rounds", 0) + 1
-        velocity = _moment(state, "momentum_buffer", mean).lerp_(mean, 1 - momentum)
+        def kind(anchor: Tensor) -> tuple[torch.Size, Hashable]:
+            return anchor.shape, (settings[anchor], self.state[anchor]["rounds"], anchor.dtype, anchor.device)
+
+        for alike in stacks.groups(anchors, kind, stacks.at_once(anchors[0].device) or _STACK_ON_CPU):
+            self._move(alike, settings[alike[0]], group["momentum"], group["bound"])
+
+    def _move(self, anchors: list[Tensor], step: TensorStep, momentum: float, bound: float) -> None:
+        """Step tensors with equal shapes and settings as one stack."""
+        first = anchors[0]
+        rounds = self.state[first]["rounds"]
+        mean = stacks.stack([cast(Tensor, anchor.grad) for anchor in anchors])
+        with stacks.stacked(self._moments("momentum_buffer", anchors)) as velocity:
+            velocity.lerp_(mean, 1 - momentum)
         direction = mean.lerp(velocity, momentum)
-        is_matrix = mean.dim() > 1 and 1 < len(mean) < mean.numel()
+        is_matrix = first.dim() > 1 and 1 < len(first) < first.numel()
         if is_matrix and not step.by_element:
-            update = _orthogonalized(direction).mul_(min(step.size, bound / math.sqrt(mean[0].numel())))
+            update = _orthogonalized(direction).mul_(min(step.size, bound / math.sqrt(first[0].numel())))
         else:
-            second = _moment(state, "second_moment", mean).lerp_(mean.square(), 1 - _SECOND_MOMENTUM)
+            with stacks.stacked(self._moments("second_moment", anchors)) as second:
+                second.lerp_(mean.square(), 1 - _SECOND_MOMENTUM)
             scale = second.div(1 - _SECOND_MOMENTUM**rounds).sqrt_().add_(1e-8)
             # A compact snapshot rounds the velocity, which must not exceed the bound that exact moments have.
             update = (
                 direction.div_(scale).clamp_(-4.0, 4.0).mul_(_ADAM_GAIN * step.size / (1 - momentum ** (rounds + 1)))
             )
-        has_gradient = mean.norm() > _VANISHED * velocity.norm()
-        anchor.sub_(update.add_(anchor, alpha=step.decay).mul_(has_gradient))
+        has_gradient = _norms(mean) > _VANISHED * _norms(velocity)
+        with stacks.stacked(anchors) as weights:
+            weights.sub_(update.add_(weights, alpha=step.decay).mul_(has_gradient))
+
+    def _moments(self, name: str, anchors: list[Tensor]) -> list[Tensor]:
+        states = [self.state[anchor] for anchor in anchors]
+        for state, anchor in zip(states, anchors, strict=True):
+            if name not in state:
+                state[name] = torch.zeros_like(anchor)
+        return [state[name] for state in states]
 
 
-def _moment(state: dict[str, Any], name: str, like: Tensor) -> Tensor:
-    if name not in state:
-        state[name] = torch.zeros_like(like)
-    moment: Tensor = state[name]
-    return moment
+def _norms(stack: Tensor) -> Tensor:
+    """Return the norm of each tensor of a stack, in a shape that broadcasts to it."""
+    if stack.dim() == 1:
+        return stack.abs()
+    norms: Tensor = torch.linalg.vector_norm(stack, dim=tuple(range(1, stack.dim())), keepdim=True)
+    return norms
 
 
-def _orthogonalized(tensor: Tensor) -> Tensor:
-    """Return a tensor with about equal singular values, and with elements of about size 1."""
-    matrix = tensor.flatten(1)
-    if matrix.shape[0] > matrix.shape[1]:
-        return _orthogonalized(matrix.T).T.reshape(tensor.shape)
+def _orthogonalized(stack: Tensor) -> Tensor:
+    """Return a stack of tensors with about equal singular values, and with elements of about size 1."""
+    matrices = stack.flatten(2)
+    if matrices.shape[1] > matrices.shape[2]:
+        return _orthogonalized(matrices.mT).mT.reshape(stack.shape)
     linear, cubic, quintic = COEFFICIENTS
-    matrix = matrix / (matrix.norm() + 1e-20)
+    # A single matrix takes the plain product, which rounds otherwise than a batch of one.
+    matrices = (matrices / (_norms(matrices) + 1e-20)).squeeze(0)
     for _ in range(_ITERATIONS):
-        gram = matmul(matrix, matrix.T)
+        gram = matmul(matrices, matrices.mT)
         polynomial = matmul(gram, gram).mul_(quintic).add_(gram, alpha=cubic)
-        polynomial.diagonal().add_(linear)
-        matrix = matmul(polynomial, matrix)
-    return matrix.mul_(math.sqrt(matrix.shape[1])).reshape(tensor.shape)
+        polynomial.diagonal(dim1=-2, dim2=-1).add_(linear)
+        matrices = matmul(polynomial, matrices)
+    return matrices.mul_(math.sqrt(matrices.shape[-1])).reshape(stack.shape)
