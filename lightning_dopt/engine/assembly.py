@@ -14,6 +14,7 @@ from lightning_dopt._utils.random import key
 from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.corrections.base import Context
+from lightning_dopt.engine.buffer_sync import BufferSync
 from lightning_dopt.engine.build import Builder, selected
 from lightning_dopt.engine.checks import ParameterChecks
 from lightning_dopt.engine.distance import sketched_distance
@@ -38,7 +39,7 @@ from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatBuffers, FlatTensors, mostly_16_bits
 from lightning_dopt.outer.roles import Role
-from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.plan import Plan
 from lightning_dopt.sync.two_levels import check_fixed_ranks
 from lightning_dopt.topology.data_weights import with_equal_weights
 
@@ -172,11 +173,10 @@ class EngineAssembly(EngineState):
         self.checks = self.checks_class(world)
         self._rounds = Rounds(builder, self.schedule, self.checks, self.buffers)
 
-        self.buffer_runner = None
-        self._buffers_follow: Sync | None = None
-        """The sync with the schedule on which :attr:`buffer_runner` runs."""
-        if self._sync_buffers:
-            self._buffers_follow, self.buffer_runner = builder.averaged_buffers()
+        self.buffer_sync = None
+        if self._sync_buffers and (followed := builder.followed_by_buffers()) is not None:
+            may_select = self._may_fit_link and not self.within_machine and self._device.type != "meta"
+            self.buffer_sync = BufferSync(builder, followed, may_select)
         self._buffers_first = plan.overlaps and world.leave_out is None
         """Whether buffers are averaged before a delayed message is sent: NCCL would let them wait for its whole transfer."""
 

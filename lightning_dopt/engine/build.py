@@ -279,15 +279,19 @@ class Builder:
         states = FlatTensors({name: self.context.state(name, sync.what.key) for name in names})
         runner.lanes = self._runner(self.plan.syncs.index(sync), sync, runner.label, states.lanes).lanes
 
-    def averaged_buffers(self) -> tuple[Sync | None, SyncRunner | None]:
-        """The first sync of parameters or gradients, and a runner that averages the buffers whenever that sync runs.
+    def followed_by_buffers(self) -> Sync | None:
+        """The first sync of parameters or gradients, with which the buffers are averaged.
 
-        Both are ``None`` if there are no buffers or no such sync, or if the plan has a sync of its own for buffers.
+        ``None`` if there are no buffers or no such sync, or if the plan has a sync of its own for buffers.
         """
         syncs = self.plan.syncs[1:] if self.plan.has_one_sender else self.plan.syncs
         first_sync = next((s for s in syncs if s.what.slot in ("parameters", "gradients")), None)
-        if not self.buffers.buffers or first_sync is None or any(s.what.slot == "buffers" for s in self.plan):
-            return None, None
+        if not self.buffers.buffers or any(s.what.slot == "buffers" for s in self.plan):
+            return None
+        return first_sync
+
+    def averaged_buffers(self, first_sync: Sync, lanes: list[Lane]) -> SyncRunner:
+        """A runner that averages messages of buffers whenever a sync runs."""
         topology, senders = self._between(first_sync)
         if not topology.row_stochastic(senders):
             # Buffers are mixed without push-sum's weight, so each row must sum to one.
@@ -295,7 +299,7 @@ class Builder:
         sync = Sync(
             when=first_sync.when.candidates, what="buffers", topology=self._for_senders_of(first_sync, topology)
         )
-        return first_sync, self._runner(len(self.plan.syncs), sync, f"{self.prefix}buffers", [self.buffers.lane])
+        return self._runner(len(self.plan.syncs), sync, f"{self.prefix}buffers", lanes)
 
     def plain_average(self, runner: SyncRunner, step: int) -> SyncRunner:
         """A runner for the same tensors that averages them exactly, once."""

@@ -12,12 +12,13 @@ from lightning_dopt._utils import later as _later
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress._precision import full_precision
+from lightning_dopt.engine.buffer_sync import BufferSync
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.on_lanes import on_lanes
 from lightning_dopt.engine.outlook import EngineOutlook
 from lightning_dopt.engine.start import share_start
-from lightning_dopt.engine.sync_runner import SyncRunner, anchors_by_name, lanes_of, of_parameters
+from lightning_dopt.engine.sync_runner import anchors_by_name, lanes_of, of_parameters
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
@@ -48,7 +49,7 @@ class Engine(EngineOutlook):
         parameters: Trainable parameters by name, each once, in the same order on all ranks. They are moved into flat
             buffers and stay the same tensor objects.
         world: The ranks.
-        buffers: BufferPool by name, or a function that gives them; those of floating point belong to the consensus model.
+        buffers: Buffers by name, or a function that gives them; those of floating point belong to the consensus model.
         lr: Gives the current learning rate of a parameter by name, for corrections and memories that need it.
         optimizer_state: Gives the clock optimizer's state tensor by (parameter name, key), for ``optimizer.<state>``.
         gradient_groups: Parameter names by optimizer, if several optimizers step at different times.
@@ -249,8 +250,11 @@ class Engine(EngineOutlook):
         if self.fitter is not None:
             # The fitter may change the codec and the schedule of the message that is sent below.
             yield from self.fitter.before_rounds(step)
-        if self._buffers_first and self.buffer_runner is not None:
-            yield from self._average_buffers(self.buffer_runner, step)
+        buffers = self._due_buffers(step)
+        if buffers is not None:
+            yield from buffers.before_round()
+            if self._buffers_first:
+                yield from buffers.average(step)
         if self.traits.may_step:
             yield from self._rounds.own_steps(of_parameters(self.runners), step)
         for runner in self.runners:
@@ -260,8 +264,8 @@ class Engine(EngineOutlook):
         self.zero_rates.restore(frozen)
         if self.fitter is not None:
             self.fitter.after_rounds(step)
-        if not self._buffers_first and self.buffer_runner is not None:
-            yield from self._average_buffers(self.buffer_runner, step)
+        if buffers is not None and not self._buffers_first:
+            yield from buffers.average(step)
         self.world.end_round()
 
     def _follow_new_masks(self) -> None:
@@ -271,17 +275,16 @@ class Engine(EngineOutlook):
                 if runner.sync.what.slot in ("parameters", "gradients"):
                     runner.renew()
 
-    def _average_buffers(self, runner: SyncRunner, step: int) -> Comm[None]:
-        """Average the module's buffers if that is due."""
-        sync = self._buffers_follow
-        if sync is None:
-            return
+    def _due_buffers(self, step: int) -> BufferSync | None:
+        """Return the sync of the module's buffers if it is due."""
+        if self.buffer_sync is None:
+            return None
+        sync = self.buffer_sync.follows
         if self.fitter is not None and sync.what.slot == "parameters":
             is_due = self.fitter.averages_buffers(step)
         else:
             is_due = self.schedule.due(sync, step)
-        if is_due:
-            yield from self._rounds.average_buffers(runner, step)
+        return self.buffer_sync if is_due else None
 
     def _check_equal(self, step: int) -> Comm[None]:
         """Check that the parameters of all ranks are equal to the last bit; see :class:`~lightning_dopt.Plan`."""
@@ -314,8 +317,9 @@ class Engine(EngineOutlook):
         frozen = self.zero_rates.keep()
         yield from self._rounds.finish(self.runners, self.step)
         self.zero_rates.restore(frozen)
-        if self.buffer_runner is not None and self.buffer_runner.sync.when.at_end:
-            yield from self._rounds.average_buffers(self.buffer_runner, self.step)
+        if self.buffer_sync is not None and self.buffer_sync.runner.sync.when.at_end:
+            yield from self.buffer_sync.before_round()
+            yield from self.buffer_sync.average(self.step)
         yield from self._rounds.drift.wait_pending()
 
     # ------------------------------------------------------------------ views and state

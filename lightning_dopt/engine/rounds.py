@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lightning_dopt.comm.world import Comm
+from lightning_dopt.engine.buffer_sync import average_buffers
 from lightning_dopt.engine.build import Builder
 from lightning_dopt.engine.checks import ParameterChecks
 from lightning_dopt.engine.drift import Drift
@@ -71,7 +72,8 @@ class Rounds:
             functions_of(runner.lanes[0].lane.live.device).synchronize()
             yield world.begin_round(runner.label)
         if slot == "buffers":
-            yield from self.average_buffers(runner, step)
+            if runner.lanes:
+                yield from average_buffers([self.buffers], runner, step)
             return
         if slot == "optimizer":
             self.builder.fill_states(runner)
@@ -139,12 +141,3 @@ class Rounds:
         runner.renew()
         runner.rounds += 1
         runner.stale = False
-
-    def average_buffers(self, runner: SyncRunner, step: int) -> Comm[None]:
-        """Average the module's buffers."""
-        if not runner.lanes:
-            return
-        self.buffers.pack()
-        runner.send(step)
-        yield from runner.apply(step)
-        self.buffers.unpack()

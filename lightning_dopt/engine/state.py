@@ -12,6 +12,7 @@ from lightning_dopt.checkpoints.format import FORMAT, stamp
 from lightning_dopt.comm.world import World
 from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.engine import resolved
+from lightning_dopt.engine.buffer_sync import BufferSync
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
@@ -34,7 +35,7 @@ class EngineState:
         gradients: The gradient syncs of each optimizer.
         runners: The syncs before and after the optimizer's update.
         between: The syncs that run between the two passes of a step.
-        buffer_runner: Averages buffers if the plan has no sync of its own for them.
+        buffer_sync: Averages buffers if the plan has no sync of its own for them.
         corrections: The plan's corrections, bound to this replica.
         schedule: Knows which syncs belong to a step.
         half: The part of a step between backward and the optimizer's update.
@@ -49,7 +50,7 @@ class EngineState:
     gradients: Sequence[Sequence[GradientRunner]]
     runners: list[SyncRunner]
     between: list[SyncRunner]
-    buffer_runner: SyncRunner | None
+    buffer_sync: BufferSync | None
     corrections: list[BoundCorrection]
     schedule: Due
     half: GradientHalf
@@ -92,6 +93,11 @@ class EngineState:
         return any(isinstance(sync.outer, BoundedNesterov) for sync in self.plan)
 
     @property
+    def buffer_runner(self) -> SyncRunner | None:
+        """The runner of :attr:`buffer_sync`."""
+        return None if self.buffer_sync is None else self.buffer_sync.runner
+
+    @property
     def all_runners(self) -> list[SyncRunner]:
         """The runners of all syncs, in the order of a checkpoint."""
         gradients = [g.runner for runners in self.gradients for g in runners]
@@ -129,6 +135,8 @@ class EngineState:
             state["sparse_in_two_levels"] = True
         if self.variates is not None:
             state["variates"] = self.variates.state_dict()
+        if self.buffer_sync is not None and self.buffer_sync.selects:
+            state["buffers"] = self.buffer_sync.state_dict()
         if self.zero_rates.names:
             state["zero_rates"] = sorted(self.zero_rates.names)
         if self.masked:
@@ -167,6 +175,8 @@ class EngineState:
             state["first_pooled"] = self.is_first_pooled
         if self.fitter is not None:
             state["rung"] = self.fitter.ladder.index
+        if self.buffer_sync is not None:
+            state["selects_buffers"] = self.buffer_sync.selects or self.world.size == 1
         return state
 
     def load_schedules(self, state: dict[str, Any]) -> None:
@@ -181,6 +191,8 @@ class EngineState:
         self._load_ends(state["ends"])
         if self.fitter is not None:
             self.fitter.restart(self.step, state.get("rung", 0))
+        if self.buffer_sync is not None:
+            self.buffer_sync.restart(state.get("selects_buffers", False))
         for runner in self.all_runners:
             runner.rounds = int(state["rounds"].get(runner.label, 0))
             runner.stale = runner.depends_on_anchor and runner.sync.when.begins > self.step
@@ -209,6 +221,9 @@ class EngineState:
             self.fitter.load_state_dict(state["fitter"])
         # The lanes and the fitter share this set, so it is changed in place.
         self.masked.update(state.get("masked", ()))
+        if self.buffer_sync is not None:
+            # This makes the lanes of its runner, which are loaded below.
+            self.buffer_sync.load_state_dict(state.get("buffers"))
         resolved.restore(self.plan, self.all_runners, state, says=self.world.rank == 0)
         self.step = int(state["step"])
         self._begun = bool(state["begun"])

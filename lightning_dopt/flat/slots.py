@@ -105,6 +105,8 @@ def shaped(part: Tensor, like: Tensor) -> Tensor:
 
 def distinct(tensor: Tensor) -> Tensor:
     """Return the part of a tensor without repeated memory: dimensions created by ``expand`` get length 1."""
+    if 0 not in tensor.stride():
+        return tensor
     for dim, (length, stride) in enumerate(zip(tensor.shape, tensor.stride(), strict=True)):
         if stride == 0 and length > 1:
             tensor = tensor.narrow(dim, 0, 1)
@@ -354,6 +356,8 @@ class FlatGradients:
 
 STATISTICS = ("running_mean", "running_var")
 """The ends of the names of buffers that are running statistics, even if only a hook moves them."""
+_FEW_TO_WIDEN = 256
+"""So many elements cost less in float64 than in a message of their own."""
 _FIRST_BATCH = (
     "if it gets its shape once, as in fake quantization, call the model on one batch before the fit; otherwise "
 )
@@ -373,12 +377,18 @@ class FlatBuffers:
 
     Args:
         buffers: Names and buffers, or a function that returns them, because modules may replace buffers in each forward pass.
+        names: The buffers of this message; ``None`` means all.
     """
 
-    def __init__(self, buffers: Mapping[str, Tensor] | Callable[[], Mapping[str, Tensor]]) -> None:
+    def __init__(
+        self,
+        buffers: Mapping[str, Tensor] | Callable[[], Mapping[str, Tensor]],
+        *,
+        names: Collection[str] | None = None,
+    ) -> None:
         self._get: Callable[[], Mapping[str, Tensor]] = buffers if callable(buffers) else lambda: buffers
         found = self._get().items()
-        chosen = {name: t for name, t in found if has_mean(t)}
+        chosen = {name: t for name, t in found if has_mean(t) and (names is None or name in names)}
         fields = []
         offset = 0
         dtype = torch.float32
@@ -398,6 +408,24 @@ class FlatBuffers:
         if self._variances and _has_float64(device):
             dtype = torch.float64
         self.lane = Lane(torch.zeros(offset, dtype=dtype, device=device), fields)
+        views = {field.name: field.of(self.lane.live) for field in fields}
+        self._views = list(views.values())
+        self._variance_views = [views[name] for name, _ in self._variances]
+        self._mean_views = [views[name] for _, name in self._variances]
+
+    def messages(self, names: Collection[str]) -> list[FlatBuffers]:
+        """Return the messages for some of the buffers: two if a few that need float64 would double the bytes of the rest."""
+        if not names:
+            return []
+        buffers = self.buffers
+        moments = {name for pair in self._variances for name in pair}
+        wide = {name for name in names if name in moments or buffers[name].dtype == torch.float64}
+        narrow = set(names) - wide
+        if wide and sum(buffers[name].numel() for name in narrow) > _FEW_TO_WIDEN:
+            return [FlatBuffers(self._get, names=wide), FlatBuffers(self._get, names=narrow)]
+        if len(names) == len(buffers):
+            return [self]
+        return [FlatBuffers(self._get, names=set(names))]
 
     @property
     def buffers(self) -> dict[str, Tensor]:
@@ -420,23 +448,31 @@ class FlatBuffers:
             found[field.name] = buffer
         return found
 
-    def pack(self) -> None:
-        """Copy the buffers into the message."""
-        for buffer, view in zip(self.buffers.values(), self.lane.views(self.lane.live), strict=True):
-            view.copy_(buffer)
-        for var, mean in self._moments():
-            var.addcmul_(mean, mean)
+    def pack(self) -> list[Tensor]:
+        """Copy the buffers into the message, and return them."""
+        buffers = list(self.buffers.values())
+        _copy_by_dtype(self._views, buffers)
+        if self._variances:
+            torch._foreach_addcmul_(self._variance_views, self._mean_views, self._mean_views)
+        return buffers
 
-    def unpack(self) -> None:
-        """Copy the message back into the buffers."""
-        for var, mean in self._moments():
-            var.addcmul_(mean, mean, value=-1.0).clamp_(min=0.0)
-        for buffer, view in zip(self.buffers.values(), self.lane.views(self.lane.live), strict=True):
-            buffer.copy_(view)
+    def unpack(self, buffers: Sequence[Tensor] | None = None) -> None:
+        """Copy the message back into the buffers. The result of :meth:`pack` spares another search of the module."""
+        if buffers is None:
+            buffers = list(self.buffers.values())
+        if self._variances:
+            torch._foreach_addcmul_(self._variance_views, self._mean_views, self._mean_views, value=-1.0)
+            torch._foreach_clamp_min_(self._variance_views, 0.0)
+        _copy_by_dtype(buffers, self._views)
 
-    def _moments(self) -> list[tuple[Tensor, Tensor]]:
-        views = {f.name: f.of(self.lane.live) for f in self.lane.fields}
-        return [(views[v], views[m]) for v, m in self._variances]
+
+def _copy_by_dtype(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    """Copy tensors of several dtypes. CUDA's kernel for lists expects one dtype in each."""
+    alike: dict[tuple[torch.dtype, torch.dtype], list[tuple[Tensor, Tensor]]] = {}
+    for target, source in zip(targets, sources, strict=True):
+        alike.setdefault((target.dtype, source.dtype), []).append((target, source))
+    for pairs in alike.values():
+        copy_each(*zip(*pairs, strict=True))
 
 
 def _changed_buffer(name: str, change: str, advice: str = "") -> RefusalError:

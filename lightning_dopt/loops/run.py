@@ -372,6 +372,8 @@ class Run(RunState):
         self.watch.raise_if_cut_off(self.step + 1, needs_rank_0=self._in_with_block)
         self.stop_if_signaled()
         self.consensus.known.forget()
+        if self._is_before_forward:
+            self.driver.before_forward()
         self.driver.before_step()
 
     @override

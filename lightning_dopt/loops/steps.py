@@ -42,6 +42,8 @@ class Steps(StepHooks):
         self.model = model
         self._begun = False
         """Whether :meth:`before_step` has run for the present step."""
+        self._is_before_forward = False
+        """Whether the loop has begun this step itself. Then no graph holds the buffers yet, on any rank."""
         self._has_stepped = False
         self._synced: set[int] = set()
         """The positions of the optimizers with gradients that are already synchronized in this step."""
@@ -65,7 +67,7 @@ class Steps(StepHooks):
                     hooks.enter_context(parameter.register_post_accumulate_grad_hook(record))
         # A forward hook splits a compiled graph, so only plans that need one get it.
         if self._needs_forward:
-            hooks.enter_context(self._on_forward(lambda *_: self.before_step()))
+            hooks.enter_context(self._on_forward(lambda *_: self._begin_step()))
 
     def _before_step(self) -> None:
         """Begin a step that the plan counts."""
@@ -99,7 +101,7 @@ class Steps(StepHooks):
 
     @override
     def _with_sync(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
-        self.before_step()
+        self._begin_step()
         self._synced.add(self.driver.position(optimizer))
         return self.driver.wrap(closure, optimizer)
 
@@ -107,9 +109,17 @@ class Steps(StepHooks):
         self._last_gradients[position] = (parameter.grad, parameter.grad._version)
 
     def before_step(self) -> None:
-        """Begin a step. Only needed if the plan acts before the forward pass, and the loop never calls the model itself."""
+        """Begin a step, before its forward pass.
+
+        Only needed if the plan acts there and the loop never calls the model itself, or to make buffers equal that the loop has
+        changed since the last step.
+        """
+        self._begin_step(is_before_forward=True)
+
+    def _begin_step(self, is_before_forward: bool = False) -> None:
         if not self._begun:
             self._begun = True
+            self._is_before_forward = is_before_forward
             self._before_step()
 
     @override
@@ -128,7 +138,7 @@ class Steps(StepHooks):
         has_missed_forward = self._needs_forward and not self._begun and backward is None
         if has_missed_forward and not self._may_begin_late and self.driver.is_clock(optimizer):
             raise RefusalError("attach: the model was not called in training mode; begin steps with run.before_step()")
-        self.before_step()
+        self._begin_step()
         if self.driver.engine.passes == 2:
             raise RefusalError(
                 "attach: the plan takes two passes; it needs optimizer.step(closure) and no loss scaling"

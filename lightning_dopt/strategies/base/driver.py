@@ -282,6 +282,12 @@ class LoopDriver:
         elif not self.engine.can_skip_step_hooks:
             self.engine.run(self.engine.before_step())
 
+    def before_forward(self) -> None:
+        """Make the buffers equal that hooks have changed. Unlike :meth:`before_step`, it must not follow the forward pass."""
+        engine = self.engine
+        if engine.buffer_sync is not None and engine.buffer_sync.is_due_before_forward:
+            engine.run(engine.buffer_sync.before_forward(engine.step + 1))
+
     def wrap(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
         """Return a closure that also synchronizes the gradients of an optimizer.
 

@@ -530,6 +530,7 @@ class ReplicaStrategy(Collectives):
             return super().training_step(*args, **kwargs)
         if self.driver.engine.is_late:
             return skipped_loss(self.root_device)
+        self.driver.before_forward()
         self.driver.before_step()
         if self._manual is None:
             return super().training_step(*args, **kwargs)
