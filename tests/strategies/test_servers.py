@@ -96,9 +96,11 @@ def test_two_nodes_equal_two_ranks_with_twice_the_batch_in_each_loop(name):
     make, options, plan = CASES[name]
     right, _ = on_nodes(with_trainer(lambda: dopt.ReplicaStrategy(plan)), devices=1)
     way = (right - flat(module())).norm()
+    # Shares have other blocks, and so differ by the rounding of Int8.
+    tolerance = 1 / 254 if name == "compressed_ddp" else 1e-3
     for job in (with_trainer(make), with_attach(name, **options), with_fabric(name, **options)):
         found, said = on_nodes(job)
-        assert (found - right).norm() < 1e-3 * way
+        assert (found - right).norm() < tolerance * way
         assert ("2 devices form one replica" in said) == (options != {"within": 2})
         assert ("machines gossip while they compute" in said) == (name == "gossip")
         assert said.count(f"to the others, where DDP would have sent {as_bytes(STEPS * MODEL)}, and waited") == 1

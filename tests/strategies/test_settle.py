@@ -46,7 +46,7 @@ def test_each_name_runs_the_plan_of_the_release_in_the_trainer_and_in_other_loop
             plan = settle(given, facts(nodes, devices, clip))
             of_release = json.dumps(released()[f"{name} {nodes} {devices} {clip}"])
             # New runs on four nodes have smaller buckets.
-            assert identity(plan) == json.loads(of_release.replace('"bucket_mb": 0.75', '"bucket_mb": 0.3'))
+            assert identity(plan) == json.loads(of_release.replace('"bucket_mb": 0.75', '"bucket_mb": 0.5'))
 
 
 @pytest.mark.parametrize("name", names_of_release())
