@@ -82,8 +82,8 @@ test-hosted: $(NEEDS)test  ## the slow cases of hosted runs
 test-slice: $(NEEDS)all  ## a tenth of the other slow cases: SLICE=0 to 9, or else the one that .ci/slice names
 	$(SUITE) $(ONLY_SLOW) --ignore tests/sites --slice $(SLICE)
 
-test-all: $(NEEDS)all  ## all cases but those that download a model
-	$(SUITE) -m "not pretrained"
+test-all: $(NEEDS)all  ## all cases but those that download a model; runs/test-all.xml gets the duration of each
+	$(SUITE) -m "not pretrained" --durations 20 --junitxml runs/test-all.xml
 
 # Whole jobs with pretrained models, which run from the wheel.
 TUTORIAL := tests/recipes/test_hosted_job.py

@@ -66,11 +66,17 @@ plugins:
         local_updates.md: methods/local_updates.md
         logging.md: guides/compare.md
         lowrank.md: methods/lowrank.md
-        measurements/forward_only.md: measurements/other_learning.md
+        measurements/forward_only.md: methods/forward_only.md
+        measurements/corrections.md: claims.md
+        measurements/graphs.md: claims.md
+        measurements/inference.md: claims.md
+        measurements/measures.md: claims.md
+        measurements/messages.md: claims.md
+        measurements/other_learning.md: claims.md
         measurements/inputs.md: reference/files.md
         measurements/other_loops.md: measurements/finetuning.md
-        methods/graphs.md: measurements/graphs.md
-        methods/other_learning.md: measurements/other_learning.md
+        methods/graphs.md: reference/recipes.md
+        methods/other_learning.md: reference/recipes.md
         merging.md: methods/local_updates.md
         methods/tuning.md: methods/corrections.md
         metrics.md: reference/metrics.md
@@ -243,14 +249,7 @@ nav:
           - The host's port: measurements/port.md
           - Privacy: measurements/privacy.md
           - GPUs: measurements/gpu.md
-          - Single papers:
-              - Inference: measurements/inference.md
-              - Bilevel and min-max: measurements/bilevel.md
-              - Learned messages: measurements/messages.md
-              - Corrections and tuning: measurements/corrections.md
-              - Measures, networks, objectives: measurements/measures.md
-              - Graphs: measurements/graphs.md
-              - Other ways to learn: measurements/other_learning.md
+          - Bilevel and min-max: measurements/bilevel.md
           - Claims of the papers: claims.md
   - Reference:
       - Glossary: glossary.md

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from statistics import mean, median, stdev
+from statistics import mean, stdev
 from typing import Any
 
 from benchmarks.tables import Table, stored
@@ -88,26 +88,3 @@ def outer_momentum() -> Table:
         for steps in (75, 500)
     ]
     return Table(["steps per round", *outers], rows, LONG_ROUNDS, SIMULATED, "one seed")
-
-
-def _ratio(ratios: list[float]) -> str:
-    return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-
-
-def host_time() -> Table:
-    """Processor time of a step, relative to DDP with the same optimizer."""
-    times = stored("host_time")
-    with_sgd = {"gradients": "mean gradient", "gossip": "`gossip`", "int8": "`compressed_ddp` with `Int8`"}
-    with_adamw = ("distributed_lion", "one_bit_adam", "drive", "efficient_adam", "dion", "demo")
-    rows = [[title, "DDP with SGD", _ratio(times[name]["ddp"])] for name, title in with_sgd.items()]
-    rows += [[f"`{name}`", "DDP with AdamW", _ratio(times[name]["ddp_adamw"])] for name in with_adamw]
-    command = "python -m benchmarks.host_time"
-    return Table(["method", "baseline", "ratio"], rows, command, EPYC, "median and range of five rounds")
-
-
-def host_time_between_rounds() -> Table:
-    """Processor time of a local step, relative to a single process."""
-    ratios = stored("host_time_between_rounds")["local"]["single"]
-    rows = [["a local step of DiLoCo", "a single process", _ratio(ratios)]]
-    command = "python -m benchmarks.host_time --methods single local --rounds 41 --turns 20"
-    return Table(["method", "baseline", "ratio"], rows, command, EPYC, f"median and range of {len(ratios)} rounds")

@@ -29,8 +29,8 @@ def test_each_verdict_leads_to_its_figures():
     verdicts = [line.split(" | ")[-1] for line in page.splitlines() if line.startswith("| ")]
     assert len(verdicts) > 70
     for verdict in set(verdicts) - {"verdict |"}:
-        stored = [tables.table(name) for name in re.findall(r"`(\w+/\w+)`", verdict)]
-        assert stored or "](measurements/" in verdict, verdict
+        stored = [tables.table(name) for name in re.findall(r"`(\w+/\w+|gradient_coding)`", verdict)]
+        assert stored or "](measurements/" in verdict or "#measurements)" in verdict, verdict
 
 
 def test_a_table_follows_its_file(tmp_path, monkeypatch):

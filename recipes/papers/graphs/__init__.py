@@ -1,1 +1,1 @@
-"""Deep and long-range networks on graphs, with torch_geometric; see docs/measurements/graphs.md."""
+"""Deep and long-range networks on graphs, with torch_geometric; see docs/reference/recipes.md."""
