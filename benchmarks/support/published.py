@@ -10,7 +10,6 @@ from benchmarks.tables import Table, stored
 Run = dict[str, Any]
 SIMULATED = "CPU, simulated ranks"
 THREE_SEEDS = "mean and standard deviation of three seeds"
-EPYC = "two virtual cores of an AMD EPYC, Debian's Python 3.11"
 
 
 def _megabytes(count: float) -> str:

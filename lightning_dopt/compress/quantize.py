@@ -113,10 +113,7 @@ class Blockwise(FlatCompressor):
     def _quantize_compiled(self, flat: Tensor, steps: Tensor, codes: Tensor, dither: Dither | None) -> int:
         """Quantize the first blocks by compiled loops; returns their number."""
         tile = tile_of(self.block)
-        if dither is None:
-            rows = fused.rows_of(flat, self.block)
-        else:
-            rows = fused.rows_of(flat, tile) * (tile // self.block)
+        rows = fused.rows_of(flat, self.block) if dither is None else fused.rows_of(flat, tile) * (tile // self.block)
         if rows:
             x = flat[: rows * self.block].view(rows, self.block)
             self._steps(x, steps[:rows], None)

@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import cache
 
 import pytest
+from torch import nn
 
 import lightning_dopt as dopt
 from lightning_dopt import plans, strategies
@@ -60,6 +61,17 @@ def test_a_resume_on_any_layout_recovers_the_stored_plan_unless_its_replicas_wou
         assert obstacle(given, run, begun) == ("replicas of 2 ranks, which would now span machines" if spans else "")
         if spans:
             assert not obstacle(replace(given, plan=given.plan.across_machines(2), within=2), run, begun)
+
+
+def test_gossip_averages_an_eighth_of_a_model_at_a_time_unless_it_began_otherwise():
+    given = given_by(StrategyRegistry.get("gossip"))
+    run = replace(facts(), module=nn.Linear(2000, 2000, bias=False, device="meta"))
+    new = settle(given, run)
+    assert (new.within, new.syncs[0].what.bucket_mb) == (2, 2.0)
+    assert settle(given, run, stored(new)) == new
+    assert not obstacle(given, run, Stored.of_pointer({"plan": repr(new)}))
+    earlier = Stored(released()["gossip 2 2 None"], (5,))
+    assert identity(settle(given, run, earlier)) == earlier.identity
 
 
 @pytest.mark.parametrize("name", strategies.NAMES)

@@ -26,6 +26,8 @@ Within = int | Literal["auto"] | None
 _BUCKET_MB = Gradients().bucket_mb
 _BUCKETS = 8
 """The last bucket of gradients travels after backward, so it should have no more than this part of them."""
+_SMALLEST_MB_WITHIN = 1.0
+"""Smaller buckets within a machine would save no memory that matters."""
 _SMALLEST_MB = 0.25
 _MB_FOR_EACH_RANK = 0.1
 """A machine sends a part of a bucket to each rank of the others. Smaller ones cost more in calls than their overlap saves."""
@@ -121,6 +123,8 @@ def settle(given: Given, facts: Facts, stored: Stored | None = None) -> Plan:
     if choices.overlaps:
         plan = _overlapped(plan)
     plan = _in_buckets(plan, choices.bucket_mb).across_machines(choices.within)
+    if choices.overlaps:
+        plan = _with_mean_in_buckets(plan, choices.bucket_mb)
     if choices.shares or choices.counts:
         plan = with_weights(plan, choices.shares, choices.counts)
     return with_tables(plan, choices.tables)
@@ -172,7 +176,7 @@ def _as_begun(new: _Choices, given: Given, facts: Facts, stored: Stored) -> _Cho
         choices = replace(choices, within=stored.within)
     if given.overlaps:
         choices = replace(choices, overlaps=any(each.get("order") == "awc" for each in stored.arguments("Blocking")))
-    # The first sync may be the mean within a machine, which has buckets of the usual size.
+    # If there are two, the first is the mean within a machine, and has buckets of the usual size.
     for gradients in list(stored.arguments("Gradients"))[-1:]:
         choices = replace(choices, bucket_mb=gradients.get("bucket_mb", _BUCKET_MB))
     if _patterns(stored.identity) != _patterns(identity(given.plan)):
@@ -227,6 +231,15 @@ def _in_buckets(plan: Plan, bucket_mb: float) -> Plan:
         return plan
     sync.what = Gradients(bucket_mb=bucket_mb)
     return between._with(syncs=[sync]).across_machines(plan.within)
+
+
+def _with_mean_in_buckets(plan: Plan, bucket_mb: float) -> Plan:
+    """Return plain gossip with such buckets within a machine. Its peak has one bucket of gradients on top of its messages."""
+    if plan.corrections or plan.within == 1 or not _SMALLEST_MB_WITHIN <= bucket_mb < _BUCKET_MB:
+        return plan
+    mean, *others = map(copy.copy, plan)
+    mean.what = Gradients(bucket_mb=bucket_mb)
+    return plan._with(syncs=[mean, *others])
 
 
 def _overlapped(plan: Plan) -> Plan:
