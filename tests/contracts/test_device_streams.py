@@ -1,12 +1,15 @@
 """The four names on several servers of mock GPUs: no race between streams, one order of launches, and no hidden copy."""
 
+import contextlib
 import os
+import random
 from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch import LightningModule
+from lightning.pytorch.plugins import MixedPrecision
 from torch import nn
 
 import lightning_dopt as dopt
@@ -218,6 +221,35 @@ def fit(place, name, servers, skipping=()):
 )
 def test_a_fit_has_no_race_and_one_order_of_launches(device, name, servers, devices, skipping):
     assert faults(device, servers * devices, fit, name, servers, skipping) == (set(), {})
+
+
+class Shuffled(Layers):
+    """In each step, each rank calls its own choice of layers in its own order."""
+
+    def training_step(self, _):
+        dice = random.Random(10 * self.global_step + self.global_rank)
+        x = self.norm(self.table)
+        for layer in dice.sample(list(self.layers), dice.choice([5, 7, 7])):
+            x = layer(x)
+        overflows = self.trainer.precision == "16-mixed" and self.global_step == self.global_rank == 2
+        return x.square().mean() * (torch.inf if overflows else 1.0)
+
+
+def fit_with_a_bucket_for_each_layer(place, servers, is_scaled):
+    plugins = []
+    if is_scaled:
+        plugins.append(MixedPrecision("16-mixed", DEVICE, torch.amp.GradScaler(DEVICE)))
+        plugins[0].autocast_context_manager = contextlib.nullcontext  # the mock has no autocast
+    made = on_servers(place, "compressed_ddp", servers, max_steps=5, limit_val_batches=0, plugins=plugins)
+    with mock.patch("lightning_dopt.strategies.base.settle._bucket_mb", return_value=0.004):
+        made.fit(Shuffled(width=32), [0] * 9)
+    assert len(made.strategy.engine.channels("gradients")) >= 7
+
+
+@pytest.mark.parametrize("is_scaled", [False, True])
+@pytest.mark.parametrize("servers", [2, 3])
+def test_buckets_have_one_order_however_backward_completes_them(device, servers, is_scaled):
+    assert faults(device, 2 * servers, fit_with_a_bucket_for_each_layer, servers, is_scaled) == (set(), {})
 
 
 # ---------------------------------------------------------------------- memory
