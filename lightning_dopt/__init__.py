@@ -10,134 +10,142 @@ One argument of the ``Trainer`` gives an unchanged module one of four methods:
 ``lightning_dopt.recipes`` has jobs for vision and language. ``dopt host`` and ``dopt join`` connect machines over the internet.
 """
 
-from lightning_dopt import _earlier, compress, optim, outer, plans, topology
-from lightning_dopt.combine import (
-    Chebyshev,
-    Clipped,
-    Damped,
-    MajorityVote,
-    Median,
-    Mixing,
-    MomentumGossip,
-    PushSum,
-    RelaySum,
-    Repeated,
-    Trimmed,
-)
-from lightning_dopt.comm import Link, ProcessGroupWorld, SimulatedWorld, SyncError
-from lightning_dopt.compress import (
-    BF16,
-    EF21,
-    FP16,
-    DeepSqueeze,
-    Difference,
-    EControl,
-    ErrorFeedback,
-    Identity,
-    Int4,
-    Int8,
-    LowRank,
-    MoniQua,
-    RandK,
-    Sign,
-    TopK,
-)
-from lightning_dopt.contrib import inference, messages
-from lightning_dopt.corrections import (
-    SAM,
-    Ascend,
-    ConjugateGradient,
-    CoordinateClip,
-    ExactDiffusion,
-    Extra,
-    Extragradient,
-    FisherMask,
-    GradientTracking,
-    LocalTracking,
-    LossWeights,
-    NeuronMask,
-    Prox,
-    QuasiGlobalMomentum,
-    RobustTracking,
-    Stiefel,
-)
-from lightning_dopt.engine import Engine
-from lightning_dopt.engine.simulate import Simulation
-from lightning_dopt.outer import HeavyBall, Nesterov
-from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.strategies.bilevel import runtime as bilevel
-from lightning_dopt.strategies.pipeline import runtime as pipeline
-from lightning_dopt.strategies.sharded import experts
-from lightning_dopt.strategies.sharded import runtime as sharded
-from lightning_dopt.strategies.zeroth_order import runtime as zeroth_order
-from lightning_dopt.sync.apply import Blocking, Delay, Lerp, OneRound, Rebase, Replace
-from lightning_dopt.sync.pace import LocalSteps
-from lightning_dopt.sync.schedules import QSR, After, AtEnd, Bernoulli, ByBytes, Drifted, Either, Every, Until
-from lightning_dopt.sync.what import Buffers, Fragment, Gradients, OptimizerState, Parameters, Reference, Tracker
-from lightning_dopt.topology import (
-    Complete,
-    Directed,
-    Exponential,
-    Hypercube,
-    Lazy,
-    NodeWeighted,
-    OnePeerExponential,
-    RandomPairs,
-    Ring,
-    Star,
-    Torus,
-    Tree,
-)
+import typing as _typing
+
+from lightning_dopt import _deferred
 from lightning_dopt_command import emulated as _emulated
+from lightning_dopt_command import gloo_interface as _gloo_interface
 from lightning_dopt_command.version import __version__ as __version__
 
-# isort: split
-from lightning_dopt import callbacks
-from lightning_dopt import data as data
-from lightning_dopt import hosted as _hosted
-from lightning_dopt import lowrank as lowrank
-from lightning_dopt.comm import hosting as _hosting
-from lightning_dopt.comm import interface as _interface
-from lightning_dopt.comparison import compare
-from lightning_dopt.loops import FabricStrategy, Run, attach, attach_trainer
-from lightning_dopt.processes.rendezvous import checked_start
-from lightning_dopt.strategies import (
-    AsyncGossipStrategy,
-    AsyncLocalStrategy,
-    BilevelModule,
-    BilevelStrategy,
-    CompressedDDPStrategy,
-    DeMoStrategy,
-    DiLoCoStrategy,
-    DionStrategy,
-    DistributedLionStrategy,
-    DSOBAStrategy,
-    EfficientAdamStrategy,
-    ElasticDiLoCoStrategy,
-    ElasticStrategy,
-    GossipStrategy,
-    LocalSGDStrategy,
-    LoFiStrategy,
-    OneBitAdamStrategy,
-    PipelineStrategy,
-    PlannedStrategy,
-    PooledStrategy,
-    ReplicaStrategy,
-    SequenceParallelStrategy,
-    ShardedStrategy,
-    SiteStrategy,
-    SlowLinkStrategy,
-    SparkleStrategy,
-    WeightedGossipStrategy,
-    ZerothOrderStrategy,
-    register,
-)
-
-register()
-_hosting.install(_hosted.Hosted())
 _emulated.forget_interface()
-_interface.choose_from_environment()
-_earlier.apply()
+_gloo_interface.choose_from_environment()
+
+if _typing.TYPE_CHECKING or _deferred.chosen is not None:
+    from lightning_dopt import _earlier, compress, optim, outer, plans, topology
+    from lightning_dopt.combine import (
+        Chebyshev,
+        Clipped,
+        Damped,
+        MajorityVote,
+        Median,
+        Mixing,
+        MomentumGossip,
+        PushSum,
+        RelaySum,
+        Repeated,
+        Trimmed,
+    )
+    from lightning_dopt.comm import Link, ProcessGroupWorld, SimulatedWorld, SyncError
+    from lightning_dopt.compress import (
+        BF16,
+        EF21,
+        FP16,
+        DeepSqueeze,
+        Difference,
+        EControl,
+        ErrorFeedback,
+        Identity,
+        Int4,
+        Int8,
+        LowRank,
+        MoniQua,
+        RandK,
+        Sign,
+        TopK,
+    )
+    from lightning_dopt.contrib import inference, messages
+    from lightning_dopt.corrections import (
+        SAM,
+        Ascend,
+        ConjugateGradient,
+        CoordinateClip,
+        ExactDiffusion,
+        Extra,
+        Extragradient,
+        FisherMask,
+        GradientTracking,
+        LocalTracking,
+        LossWeights,
+        NeuronMask,
+        Prox,
+        QuasiGlobalMomentum,
+        RobustTracking,
+        Stiefel,
+    )
+    from lightning_dopt.engine import Engine
+    from lightning_dopt.engine.simulate import Simulation
+    from lightning_dopt.outer import HeavyBall, Nesterov
+    from lightning_dopt.plan import Plan, Sync
+    from lightning_dopt.strategies.bilevel import runtime as bilevel
+    from lightning_dopt.strategies.pipeline import runtime as pipeline
+    from lightning_dopt.strategies.sharded import experts
+    from lightning_dopt.strategies.sharded import runtime as sharded
+    from lightning_dopt.strategies.zeroth_order import runtime as zeroth_order
+    from lightning_dopt.sync.apply import Blocking, Delay, Lerp, OneRound, Rebase, Replace
+    from lightning_dopt.sync.pace import LocalSteps
+    from lightning_dopt.sync.schedules import QSR, After, AtEnd, Bernoulli, ByBytes, Drifted, Either, Every, Until
+    from lightning_dopt.sync.what import Buffers, Fragment, Gradients, OptimizerState, Parameters, Reference, Tracker
+    from lightning_dopt.topology import (
+        Complete,
+        Directed,
+        Exponential,
+        Hypercube,
+        Lazy,
+        NodeWeighted,
+        OnePeerExponential,
+        RandomPairs,
+        Ring,
+        Star,
+        Torus,
+        Tree,
+    )
+
+    # isort: split
+    from lightning_dopt import callbacks
+    from lightning_dopt import data as data
+    from lightning_dopt import hosted as _hosted
+    from lightning_dopt import lowrank as lowrank
+    from lightning_dopt.comm import hosting as _hosting
+    from lightning_dopt.comparison import compare
+    from lightning_dopt.loops import FabricStrategy, Run, attach, attach_trainer
+    from lightning_dopt.processes.rendezvous import checked_start
+    from lightning_dopt.strategies import (
+        AsyncGossipStrategy,
+        AsyncLocalStrategy,
+        BilevelModule,
+        BilevelStrategy,
+        CompressedDDPStrategy,
+        DeMoStrategy,
+        DiLoCoStrategy,
+        DionStrategy,
+        DistributedLionStrategy,
+        DSOBAStrategy,
+        EfficientAdamStrategy,
+        ElasticDiLoCoStrategy,
+        ElasticStrategy,
+        GossipStrategy,
+        LocalSGDStrategy,
+        LoFiStrategy,
+        OneBitAdamStrategy,
+        PipelineStrategy,
+        PlannedStrategy,
+        PooledStrategy,
+        ReplicaStrategy,
+        SequenceParallelStrategy,
+        ShardedStrategy,
+        SiteStrategy,
+        SlowLinkStrategy,
+        SparkleStrategy,
+        WeightedGossipStrategy,
+        ZerothOrderStrategy,
+        register,
+    )
+
+    register()
+    _hosting.install(_hosted.Hosted())
+    _earlier.apply()
+else:
+    _deferred.wait()  # it runs this file again
 
 __all__ = [  # noqa: RUF022
     # Strategies for a Trainer

@@ -8,7 +8,8 @@ in the other direction, when a command needs torch.
 the entry           ``dispatch``, ``names``, ``version``
 commands            ``hosted/`` (host, join), ``overview/`` (status, stop), ``slow/``, ``run``, ``listing``, ``recipes``, ``typos``
 a stored run        ``store/``, ``readings``
-for both packages   ``errors``, ``units``, ``atomic``, ``interfaces``, ``emulated``, ``recipe_imports``
+for both packages   ``errors``, ``units``, ``atomic``, ``interfaces``, ``gloo_interface``, ``emulated``,
+                    ``import_hooks``, ``recipe_imports``
 ==================  ==========================================================================
 """
 

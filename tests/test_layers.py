@@ -22,7 +22,7 @@ optim outer plans pretrained privacy processes sites strategies sync topology
 _earlier _utils
 """
 LAYERS = """
-errors _utils/checks _utils/docstrings _utils/names _utils/patch _utils/part _utils/identity
+_deferred errors _utils/checks _utils/docstrings _utils/names _utils/patch _utils/part _utils/identity
 checkpoints/format _earlier _utils/random
 _utils/tensors _utils/probe _utils/later _utils/memory _utils files tools
 comm topology sync flat compress optim outer sync/apply combine sync/transport

@@ -1,33 +1,27 @@
 """Names from Lightning, imported from ``lightning`` or ``pytorch_lightning``.
 
 Both packages contain the same code, but classes of one do not work with the other. So this package imports all
-Lightning names from here. They come from the package that the project imported first, by default ``lightning``. Set
-``DOPT_LIGHTNING=pytorch_lightning`` (or ``lightning``) to choose.
+Lightning names from here. ``_deferred.py`` chooses the package.
 """
 
 from __future__ import annotations
 
-import os
-import sys
+import re
 import warnings
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from lightning_dopt import _deferred
 
-def _chosen() -> str:
-    """Return the name of the package to use.
-
-    Raises:
-        ImportError: ``DOPT_LIGHTNING`` has another value.
-    """
-    chosen = os.environ.get("DOPT_LIGHTNING", "")
-    if chosen not in ("", "lightning", "pytorch_lightning"):
-        raise ImportError(f"DOPT_LIGHTNING={chosen!r}: must be 'lightning' or 'pytorch_lightning'")
-    first = next((name for name in list(sys.modules) if name in ("pytorch_lightning", "lightning.pytorch")), "")
-    return chosen or ("pytorch_lightning" if first == "pytorch_lightning" else "lightning")
-
-
-PACKAGE = _chosen()
+PACKAGE = _deferred.chosen or "lightning"
 """``"lightning"`` or ``"pytorch_lightning"``."""
+VERSION: str = import_module(PACKAGE).__version__
+
+# This comes before the imports that an old version would fail.
+if [int(number) for number in re.findall(r"\d+", VERSION)[:2]] < [2, 4]:
+    raise ImportError(
+        f'lightning_dopt needs {PACKAGE} 2.4 or later, and found {VERSION}: pip install "{PACKAGE}>=2.4,<2.7"'
+    )
 
 if TYPE_CHECKING or PACKAGE == "lightning":
     import lightning.fabric as fabric
@@ -50,7 +44,6 @@ else:
     from pytorch_lightning.utilities.exceptions import _TunerExitException as TunerExit
     from pytorch_lightning.utilities.model_helpers import is_overridden
 
-VERSION: str = pytorch.__version__
 
 # An editor follows imports, but not the attributes of a package.
 if TYPE_CHECKING:

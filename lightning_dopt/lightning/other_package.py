@@ -2,56 +2,29 @@
 
 from __future__ import annotations
 
+import functools
 import sys
-from collections.abc import Callable, Sequence
-from importlib.machinery import ModuleSpec, PathFinder
-from types import ModuleType
-from typing import Any
+from collections.abc import Callable
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import PACKAGE, _private
+from lightning_dopt_command.import_hooks import after_import
 
 _OTHER = "pytorch_lightning" if PACKAGE == "lightning" else "lightning.pytorch"
 _CONNECTOR = f"{_OTHER}.trainer.connectors.accelerator_connector"
 
 
-class OtherPackage:
-    """Checks the Trainers of that package, also if it is imported later, as it is in a sorted list of imports.
+@functools.cache
+def watch(is_ours: Callable[[object], bool]) -> None:
+    """Check the Trainers of that package, also if it is imported later. ``is_ours`` recognizes our names and objects."""
 
-    Args:
-        is_ours: Recognizes our names and objects.
-    """
-
-    def __init__(self, is_ours: Callable[[object], bool]) -> None:
-        self._is_ours = is_ours
-
-    def watch(self) -> None:
-        """Begin now, or at the import."""
-        if _CONNECTOR in sys.modules:
-            _private.before_choice_of_strategy(sys.modules[_CONNECTOR], self._check)
-        elif not any(isinstance(finder, OtherPackage) for finder in sys.meta_path):
-            sys.meta_path.insert(0, self)
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """See ``importlib.abc.MetaPathFinder``."""
-        spec = PathFinder.find_spec(name, path) if name == _CONNECTOR else None
-        if spec is None:
-            return None
-        loader: Any = spec.loader
-        execute = loader.exec_module
-
-        def exec_module(module: ModuleType) -> None:
-            execute(module)
-            self.watch()
-
-        loader.exec_module = exec_module
-        return spec
-
-    def _check(self, strategy: object) -> None:
+    def check(strategy: object) -> None:
         is_its_own = isinstance(strategy, str) and strategy in sys.modules[_CONNECTOR].StrategyRegistry
-        if self._is_ours(strategy) and not is_its_own:
+        if is_ours(strategy) and not is_its_own:
             other = _OTHER.partition(".")[0]
             raise RefusalError(
                 f"lightning_dopt builds on {PACKAGE!r}, and this Trainer is of {other!r}: make `import {other}  # isort: skip` "
                 f"the first import of your script, or set DOPT_LIGHTNING={other}"
             )
+
+    after_import(_CONNECTOR, lambda module: _private.before_choice_of_strategy(module, check))

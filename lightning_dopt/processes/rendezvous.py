@@ -18,16 +18,17 @@ import torch.distributed as dist
 from torch.distributed.rendezvous import rendezvous
 
 from lightning_dopt._utils.checks import check_duration
-from lightning_dopt.comm import SyncError, interface
+from lightning_dopt.comm import SyncError
 from lightning_dopt.comm.hosting import LAUNCHER_FOLDER
 from lightning_dopt.comm.point_to_point import first_line
 from lightning_dopt.comm.reminder import waiting_for
 from lightning_dopt.lightning import _private
+from lightning_dopt_command import gloo_interface
 
 HOST_AND_JOIN = "`dopt host -- COMMAND` on one machine and `dopt join INVITATION -- COMMAND` on the others"
 _REMEDY = (
     f"Behind NAT or a firewall, run {HOST_AND_JOIN}, which needs one open port. "
-    f"Otherwise open all ports between the machines, or name another interface in {interface.VARIABLE}"
+    f"Otherwise open all ports between the machines, or name another interface in {gloo_interface.VARIABLE}"
 )
 _PROBE = 10.0
 """Seconds to connect to a port. TCP tries four times within them."""
@@ -149,7 +150,9 @@ def apart(size: int) -> bool:
         return True
     # Another library has connected the ranks.
     is_part = int(os.environ.get("LOCAL_WORLD_SIZE", size)) < size
-    return is_part and (interface.is_chosen() or interface.resolve(os.environ.get("MASTER_ADDR", "")) is not None)
+    return is_part and (
+        gloo_interface.is_chosen() or gloo_interface.resolve(os.environ.get("MASTER_ADDR", "")) is not None
+    )
 
 
 def named(ranks: list[int], rank: int, size: int) -> str:
@@ -204,11 +207,11 @@ class _NetworkCheck:
 
     def choose_interfaces(self) -> None:
         """Choose the interface that leads to the first machine. That one may know its address only from the others."""
-        own = interface.resolve(self.place.address)
+        own = gloo_interface.resolve(self.place.address)
         known = [address for address in self._gather("main", own) if address is not None]
         self._apart = bool(known)
         if known:
-            interface.choose(own or known[0])
+            gloo_interface.choose(own or known[0])
 
     def try_ports(self, needs_gloo: bool) -> str:
         """Let rank 0 and each other rank connect to a free port of each other, as gloo will.
@@ -263,7 +266,7 @@ class _NetworkCheck:
 
 def _listen(stack: ExitStack, backlog: int) -> tuple[str, int] | None:
     """Open a free port at gloo's address. The system completes connections to it, so nothing has to accept them."""
-    address = interface.advertised()
+    address = gloo_interface.advertised()
     if address is None:
         return None
     family = socket.AF_INET6 if ":" in address else socket.AF_INET

@@ -8,8 +8,7 @@ from typing import Any
 
 from lightning_dopt import plans
 from lightning_dopt._utils.part import needed_arguments
-from lightning_dopt.lightning import StrategyRegistry, _private
-from lightning_dopt.lightning.other_package import OtherPackage
+from lightning_dopt.lightning import StrategyRegistry, _private, other_package
 from lightning_dopt.strategies.asynchronous.gossip import AsyncGossipStrategy
 from lightning_dopt.strategies.asynchronous.local import AsyncLocalStrategy
 from lightning_dopt.strategies.base import BaseStrategy
@@ -193,7 +192,7 @@ def _is_ours(strategy: object) -> bool:
 
 def register() -> None:
     """Register the names for ``Trainer(strategy=...)``, most of them also with the suffix ``_notebook``."""
-    OtherPackage(_is_ours).watch()
+    other_package.watch(_is_ours)
     folders.let_modules_load_folders()
     _private.before_each_fit(foreign.check_strategy)
     for name, row in _TABLE.items():

@@ -14,8 +14,9 @@ from lightning.fabric import Fabric
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
-from lightning_dopt.comm import interface, reminder
+from lightning_dopt.comm import reminder
 from lightning_dopt.processes import contact, speeds
+from lightning_dopt_command import gloo_interface
 from tests.loops.jobs import Job, Model, said
 from tests.support.broken import hang
 from tests.support.clock import until
@@ -125,7 +126,7 @@ def test_waits_a_slower_machine_and_a_signal_are_named(start, loop, monkeypatch,
 
     def job(rank):
         def before_step(run):
-            assert os.environ[interface.VARIABLE] == DEVICE
+            assert os.environ[gloo_interface.VARIABLE] == DEVICE
             if rank == 1 and run is None:
                 until((tmp_path / "seen").exists, SOON)
             elif rank == 1 and run.step == 14:

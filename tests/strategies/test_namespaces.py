@@ -9,7 +9,9 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+import torch
 
+import lightning_dopt
 from tests.support.forked import Forked
 
 pytestmark = [
@@ -19,8 +21,8 @@ pytestmark = [
 
 SCRIPT = """
 import sys
-import pytorch_lightning
 import lightning_dopt
+import pytorch_lightning
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -80,3 +82,72 @@ def test_the_other_package_is_told_what_to_do(strategy: str, tmp_path: Path) -> 
     last = (tmp_path / "log").read_text().splitlines()[-1]
     assert "builds on 'lightning'" in last
     assert "DOPT_LIGHTNING=pytorch_lightning" in last
+
+
+def in_new_interpreter(program: str, folder: Path) -> subprocess.CompletedProcess[str]:
+    (folder / "library.py").write_text("from pytorch_lightning import Callback, Trainer")
+    (folder / "unified.py").write_text("from lightning import Fabric, Trainer")
+    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
+    return subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, env=environment, cwd=folder)
+
+
+ORDERS = {
+    "a name in a library's Trainer": """
+import lightning_dopt
+import library
+assert type(library.Trainer(strategy="gossip", accelerator="cpu").strategy) is lightning_dopt.GossipStrategy
+""",
+    "an object in a library's Trainer": """
+import lightning_dopt
+import library
+library.Trainer(strategy=lightning_dopt.GossipStrategy(), accelerator="cpu")
+""",
+    "a module before the package": """
+from lightning_dopt.strategies import NAMES
+from pytorch_lightning import Trainer
+import lightning_dopt
+assert lightning_dopt.strategies.NAMES is NAMES
+Trainer(strategy=NAMES["gossip"](), accelerator="cpu")
+""",
+    "a library imports lightning": """
+import lightning_dopt
+import pytorch_lightning
+import unified
+pytorch_lightning.Trainer(strategy="gossip", accelerator="cpu")
+""",
+    "a library imports pytorch_lightning": """
+import lightning_dopt
+import library
+import unified
+unified.Fabric(strategy="gossip", accelerator="cpu")
+unified.Trainer(strategy="gossip", accelerator="cpu")
+""",
+    "an earlier module": """
+from lightning_dopt.schedules import Every
+from lightning_dopt import *
+assert Sync(when=Every(2))
+""",
+    "pickled components": """
+import lightning_dopt
+import torch
+with open("codec.pt", "rb") as file:
+    assert torch.load(file) == lightning_dopt.Int8()
+assert torch.load is torch.serialization.load
+""",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", ORDERS)
+def test_the_package_may_be_imported_first(order: str, tmp_path: Path) -> None:
+    torch.save(lightning_dopt.Int8(), tmp_path / "codec.pt")
+    done = in_new_interpreter(ORDERS[order], tmp_path)
+    assert done.returncode == 0, done.stderr[-3000:]
+
+
+@pytest.mark.slow
+def test_an_old_lightning_is_named(tmp_path: Path) -> None:
+    (tmp_path / "pytorch_lightning.py").write_text("__version__ = '2.1.2'")
+    last = in_new_interpreter("import pytorch_lightning, lightning_dopt", tmp_path).stderr.splitlines()[-1]
+    assert last.startswith("ImportError")
+    assert "pytorch_lightning 2.4 or later, and found 2.1.2" in last

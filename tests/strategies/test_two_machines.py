@@ -16,10 +16,11 @@ from lightning.fabric import Fabric
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 import lightning_dopt as dopt
-from lightning_dopt.comm import groups, interface, reminder
+from lightning_dopt.comm import groups, reminder
 from lightning_dopt.comm.point_to_point import no_answer
 from lightning_dopt.processes import contact, rendezvous, speeds
 from lightning_dopt.processes.acknowledge import Acknowledgment
+from lightning_dopt_command import gloo_interface
 from tests.support.broken import Processes, Troubled, hang, say
 from tests.support.clock import until
 from tests.support.machines import DEVICE, machines
@@ -60,7 +61,7 @@ def with_fabric(rank):
 def with_another_library(rank):
     """As transformers does, which connects the ranks between the import of this package and ``attach_trainer``."""
     as_torchrun(rank)
-    interface.choose_from_environment()
+    gloo_interface.choose_from_environment()
     dist.init_process_group("gloo")
     assert rendezvous.apart(2)
     dist.barrier()
@@ -84,16 +85,16 @@ STARTS = [lambda rank: fit(), with_attach, with_fabric, with_checked_start]
 def test_the_interface_follows_the_route_to_the_first_machine(pair, job):
     def checked(rank):
         job(rank)
-        assert os.environ[interface.VARIABLE] == DEVICE
+        assert os.environ[gloo_interface.VARIABLE] == DEVICE
 
     succeeds(on_machines(pair, checked))
 
 
 def test_the_interface_of_the_user_stays(monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "localhost")
-    monkeypatch.setenv(interface.VARIABLE, "mine0")
-    interface.choose(None)
-    assert os.environ[interface.VARIABLE] == "mine0"
+    monkeypatch.setenv(gloo_interface.VARIABLE, "mine0")
+    gloo_interface.choose(None)
+    assert os.environ[gloo_interface.VARIABLE] == "mine0"
 
 
 @pytest.mark.slow

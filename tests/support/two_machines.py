@@ -7,7 +7,7 @@ import os
 import socket
 from contextlib import suppress
 
-from lightning_dopt.comm import interface
+from lightning_dopt_command import gloo_interface
 from tests.support.broken import Processes
 
 SOON = 100.0
@@ -27,7 +27,7 @@ def on_machines(pair, job, ranks=None):
             assert libc.setns(namespace.fileno(), 0) == 0
         assert libc.unshare(_NEW_HOST_NAME) == 0
         socket.sethostname("localhost")
-        os.environ.pop(interface.VARIABLE, None)
+        os.environ.pop(gloo_interface.VARIABLE, None)
         job(rank)
 
     return Processes(there, 2, ranks, three_variables)

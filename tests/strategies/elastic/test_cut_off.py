@@ -9,9 +9,9 @@ import socket
 import pytest
 
 import lightning_dopt as dopt
-from lightning_dopt.comm import interface
 from lightning_dopt.strategies.elastic.runtime import outages
 from lightning_dopt.strategies.elastic.runtime.workers import Lighthouse
+from lightning_dopt_command import gloo_interface
 from tests.support.broken import Processes, hang, no_environment
 from tests.support.clock import until
 from tests.support.machines import machines
@@ -31,7 +31,7 @@ def test_workers_start_where_no_other_machine_knows_their_names(tmp_path, named)
             assert libc.setns(namespace.fileno(), 0) == 0
         assert libc.unshare(_NEW_HOST_NAME) == 0
         socket.sethostname("localhost")
-        os.environ.pop(interface.VARIABLE, None)
+        os.environ.pop(gloo_interface.VARIABLE, None)
         if rank == 2:
             with Lighthouse("0.0.0.0:29510", 1, 60.0, 60.0):
                 (tmp_path / "up").touch()

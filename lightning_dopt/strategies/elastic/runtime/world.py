@@ -15,11 +15,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt._utils.patch import default_environment
-from lightning_dopt.comm import groups, interface
+from lightning_dopt.comm import groups
 from lightning_dopt.comm.link import LinkClock
 from lightning_dopt.comm.process_group import ProcessGroupWorld
 from lightning_dopt.comm.reminder import FIRST, Reminder
 from lightning_dopt.comm.world import SyncError, World
+from lightning_dopt_command import gloo_interface
 
 from .outages import Outages
 
@@ -177,13 +178,13 @@ class TorchftMembers:
 
 def _own_name(host: str | None, lighthouse: str) -> str:
     """Return the name under which other workers reach this one, and let gloo use its interface."""
-    target = interface.resolve(host or lighthouse)
+    target = gloo_interface.resolve(host or lighthouse)
     if target is not None:
-        interface.choose(target)
+        gloo_interface.choose(target)
     if host:
         return host
-    if target is not None and interface.resolve(socket.gethostname()) is None:
-        return interface.advertised() or socket.gethostname()
+    if target is not None and gloo_interface.resolve(socket.gethostname()) is None:
+        return gloo_interface.advertised() or socket.gethostname()
     return socket.gethostname()
 
 
