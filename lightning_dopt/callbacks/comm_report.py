@@ -10,7 +10,7 @@ import torch
 from lightning_dopt.callbacks.run_state import ledger_of
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, TrainerFn
-from lightning_dopt.strategies.base.meter import exact
+from lightning_dopt.strategies.base.log_rows import exact
 from lightning_dopt.strategies.link import link_of
 
 
@@ -30,6 +30,9 @@ class CommReport(Callback):
       Ranks exchange these numbers once per validation.
     * Among the hyperparameters, under ``comm_report``: the strategy, the world size and the number of trained parameters.
     """
+
+    feeds_report = True
+    """Lets the strategy log in rows of its own, such as the total after the last step."""
 
     def __init__(self) -> None:
         self._started = time.monotonic()

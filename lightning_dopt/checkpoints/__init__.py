@@ -3,7 +3,7 @@
 A checkpoint is a **main file**, which any Trainer can load, and a **rank's file** with the state of each rank::
 
     last.ckpt                                                  rank 0 writes it
-    last.ckpt.replicas/step=40-1a2b3001/00001-of-00002.ckpt    rank 1 writes it, to the disk that it sees
+    last.ckpt.replicas/step=40-1a2b3001/00001-of-00002.replica rank 1 writes it, to the disk that it sees
 
 A **save** is one writing of a checkpoint. Its **tag** names its folder, and the main file names the tag. An **address** is a URL
 of fsspec, such as that of a bucket. Ranks need not share a disk.

@@ -363,7 +363,7 @@ class RankReader:
 
     def _try_rank_file(self, main: Main, tag: str, rank: int, size: int) -> tuple[State | None, str, str]:
         """Try to read a rank's file here. Returns its contents, its path, and the error if it is there but of no use."""
-        files = list(dict.fromkeys(replica_files.file(place, tag, rank, size) for place in main.places))
+        files = _candidates(main, tag, rank, size)
         first_damage = ""
         for file in files:
             state, damage = _try_to_read(file, main.read, main.disks)
@@ -415,8 +415,12 @@ def _unstamped(state: State, tag: str, file: str) -> State:
 
 
 def _existing(main: Main, tag: str, rank: int, size: int) -> str | None:
-    files = (replica_files.file(place, tag, rank, size) for place in main.places)
-    return next(filter(whole_files.exists, files), None)
+    return next(filter(whole_files.exists, _candidates(main, tag, rank, size)), None)
+
+
+def _candidates(main: Main, tag: str, rank: int, size: int) -> list[str]:
+    files = (file for place in main.places for file in replica_files.candidates(place, tag, rank, size))
+    return list(dict.fromkeys(files))
 
 
 def _try_to_read(path: Any, read: Read, disks: Disks) -> tuple[State | None, str]:

@@ -27,6 +27,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import CheckpointIO
 
 _SAVE = re.compile(r"step=\d+-[0-9a-f]{8}")
+_SUFFIX = ".replica"
 _RUN_DIGITS = 5
 """The first digits after the step of a tag name the run, and the other three count its saves."""
 KEY = "lightning_dopt"
@@ -49,8 +50,14 @@ def folder(path: str | os.PathLike[str], tag: str) -> str:
 
 
 def file(path: str | os.PathLike[str], tag: str, rank: int, size: int) -> str:
-    """The file of one replica."""
-    return f"{folder(path, tag)}/{rank:05d}-of-{size:05d}.ckpt"
+    """The file of one replica. Its suffix keeps a search for checkpoints from finding it."""
+    return f"{folder(path, tag)}/{rank:05d}-of-{size:05d}{_SUFFIX}"
+
+
+def candidates(path: str | os.PathLike[str], tag: str, rank: int, size: int) -> list[str]:
+    """The paths at which a reader looks for the file of one replica: the present one, and that of earlier releases."""
+    present = file(path, tag, rank, size)
+    return [present, present.removesuffix(_SUFFIX) + ".ckpt"]
 
 
 @contextmanager

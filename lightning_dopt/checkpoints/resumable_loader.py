@@ -140,7 +140,6 @@ class ResumableLoader(SeededLoader):
     def __init__(self, loader: Any, start: Callable[[SeededLoader], Start]) -> None:
         super().__init__(loader, start)
         self._at_epoch_start: list[torch.Tensor] = []
-        _warn_if_inexact(loader)
 
     @override
     def on_first_pass(self) -> None:
@@ -257,13 +256,14 @@ def _generators(loader: Any) -> list[torch.Generator]:
     return list(found.values())
 
 
-def _warn_if_inexact(loader: Any) -> None:
+def warn_if_inexact(loader: Any) -> None:
+    """Warn if a run that resumes with a loader may differ from the uninterrupted one."""
     if getattr(loader, "num_workers", 0) == 0:
         return
     if getattr(loader, "persistent_workers", False):
         rank_zero_warn(
             "DataLoader(persistent_workers=True): random numbers drawn inside the workers continue from epoch to epoch and"
-            " cannot be saved. If the data set draws any, a resumed run sees other ones; set persistent_workers=False"
+            " cannot be saved. If the data set draws any, this resumed run sees other ones; set persistent_workers=False"
             " for exact resume."
         )
     if not getattr(loader, "in_order", True):

@@ -18,6 +18,7 @@ from lightning_dopt.checkpoints.resumable_loader import (
     as_given,
     draw,
     is_stateful,
+    warn_if_inexact,
 )
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
 from lightning_dopt.errors import as_refusal
@@ -184,6 +185,7 @@ class ExactResume:
         # A tuner saves before there are any loaders, so the lengths may differ.
         for loader, saved in zip(loaders, state["loaders"], strict=False):
             if type(loader) is ResumableLoader:
+                warn_if_inexact(as_given(loader))
                 loader.restart()
                 loader.load_state_dict(saved, repeat_epoch=mid_epoch)
             elif mid_epoch:

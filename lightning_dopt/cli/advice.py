@@ -11,10 +11,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import lightning_dopt_command
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.lightning import Trainer, pytorch  # type: ignore[attr-defined]
 
-_PACKAGE = Path(__file__).parents[1]
+_OURS = {Path(__file__).parents[1], Path(lightning_dopt_command.__file__).parent}
+"""Under ``dopt fit``, the command is the caller that a warning names."""
 _ARGUMENT = r"""\w+=(?:'[\w-]+'|"[\w-]+"|True|False|None|\d+(?:\.\d+)?(?:e-?\d+)?)(?![\w(])"""
 _ARGUMENTS = re.compile(rf"(?<![^\s`]){_ARGUMENT}(?:, {_ARGUMENT})*")
 _IN_YAML = {"True": "true", "False": "false", "None": "null"}
@@ -57,7 +59,7 @@ def advice_as_options(strategy: object) -> Iterator[None]:
     usual = warnings.formatwarning
 
     def formatwarning(message: Any, category: type[Warning], filename: str, *place: Any, **more: Any) -> str:
-        if _PACKAGE in Path(filename).parents:
+        if not _OURS.isdisjoint(Path(filename).parents):
             return f"warning: {as_options(str(message), options)}\n"
         return usual(message, category, filename, *place, **more)
 

@@ -27,6 +27,7 @@ _OF_MACHINES = frozenset(
         "lighthouse",
         "link",
         "link_step_seconds",
+        "log_metrics",
         "measure_every",
         "min_sites",
         "min_workers",

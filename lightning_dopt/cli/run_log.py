@@ -6,12 +6,11 @@ import re
 import time
 from typing import Any
 
-from lightning_dopt.callbacks._private import logged_step
 from lightning_dopt.callbacks.comm_report import CommReport, log_facts
 from lightning_dopt.callbacks.run_state import ledger_of
 from lightning_dopt.cli.report_page.logs import TIME
 from lightning_dopt.lightning import Callback, LightningModule
-from lightning_dopt.lightning._private import writes_logs
+from lightning_dopt.lightning._private import logged_step, writes_logs
 from lightning_dopt.strategies.base.losses import is_of_validation, loss_name, scalar
 
 _KEY = "lightning_dopt.run_log"
@@ -24,6 +23,8 @@ class RunLog(Callback):
 
     It writes to the loggers directly. So ranks exchange nothing, and monitors and ``callback_metrics`` stay as they are.
     """
+
+    feeds_report = True
 
     def __init__(self) -> None:
         self.validation: dict[str, Any] | None = None

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from importlib.util import find_spec
 from typing import Any
 
-from lightning_dopt.callbacks._private import logged_step
 from lightning_dopt.callbacks.run_status import RunStatus
 from lightning_dopt.cli.parsers import one_line
 from lightning_dopt.lightning import Callback, LightningModule, pytorch, rank_zero_info  # type: ignore[attr-defined]
+from lightning_dopt.lightning._private import logged_step
 from lightning_dopt.strategies.link import link_of
 from lightning_dopt_command.errors import BadInputError
 

@@ -6,12 +6,12 @@ QR, SVD and matrix products, which different models of GPUs do not give.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
+from lightning_dopt._utils import user_code
 from lightning_dopt.combine import Mixing
 from lightning_dopt.comm.world import Comm, Pending, World
 from lightning_dopt.engine.storage import parts
@@ -125,10 +125,9 @@ class Drift:
         if not distance > LIMIT * norm:
             return False
         if self.world.rank == 0 and not self._warned:
-            warnings.warn(
+            user_code.warn(
                 f"{what} of the ranks have drifted apart, as on different models of GPUs; they are averaged whenever they differ "
-                f"by more than {LIMIT:g} of their norm, which sends them uncompressed",
-                stacklevel=2,
+                f"by more than {LIMIT:g} of their norm, which sends them uncompressed"
             )
         self._warned = True
         return True

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable, Mapping
 
 from torch import Tensor
 
+from lightning_dopt._utils import user_code
 from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.comm.world import World
 from lightning_dopt.engine.channel import Channel
@@ -28,10 +28,9 @@ def warn_of_excess(runners: Iterable[SyncRunner], size: int) -> None:
         sent = sum(compressed for compressed, _ in costs)
         plain = sum(uncompressed for _, uncompressed in costs)
         if sent > plain + _HEADER:
-            warnings.warn(
+            user_code.warn(
                 f"Sync(codec={runner.sync.codec!r}): with {size} ranks each sends {sent:,} B per round, more than {plain:,} B "
-                "without a codec; use codec=ErrorFeedback(...) with transport='auto', or no codec",
-                stacklevel=3,
+                "without a codec; use codec=ErrorFeedback(...) with transport='auto', or no codec"
             )
 
 
@@ -45,10 +44,9 @@ def warn_of_crossing(plan: Plan, runners: Iterable[SyncRunner], world: World, pa
         sent += rate * sum(_leaving(lane.channel.at(0), world) for lane in runner.lanes)
     by_ddp = all_reduce_bytes(sum(parameter.nbytes for parameter in parameters.values()), world.size)
     if sent > _MARGIN * by_ddp:
-        warnings.warn(
+        user_code.warn(
             f"each of a machine's {world.per_machine} ranks sends over its link, together {sent / by_ddp:.2f} times as much as "
-            "with DDP; within='auto' makes them one replica, which sends each message once",
-            stacklevel=1,
+            "with DDP; within='auto' makes them one replica, which sends each message once"
         )
 
 

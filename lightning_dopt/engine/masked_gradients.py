@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Mapping, MutableMapping
 from functools import partial
 from typing import Any
@@ -11,6 +10,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils import later as _later
+from lightning_dopt._utils import user_code
 from lightning_dopt._utils.part import Part
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.spreading import may_spread, spreader
@@ -133,7 +133,7 @@ class MaskedGradients:
         problem = self._problem(name)
         if problem is not None and not self._warned:
             self._warned = True
-            warnings.warn(f"step {step}: {problem}", stacklevel=1)
+            user_code.warn(f"step {step}: {problem}")
 
     def _problem(self, name: str) -> str | None:
         """Return why the plan would move the masked elements of a parameter, or ``None`` if it can keep them still."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -10,6 +9,7 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
+from lightning_dopt._utils import user_code
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.engine import Engine
 from lightning_dopt.engine.spreading import may_spread, spreader
@@ -38,9 +38,7 @@ class PaddingRows:
         for name in self._rows["gradients"] | self._rows["parameters"]:
             if engine.parameters[name] is not module.get_parameter(name):
                 self._drop(name)
-                warnings.warn(
-                    f"{name!r} is sharded, and the plan moves its row padding_idx; mask padded tokens", stacklevel=1
-                )
+                user_code.warn(f"{name!r} is sharded, and the plan moves its row padding_idx; mask padded tokens")
         self._trained: dict[str, Tensor] = {}
         held = self._rows["gradients"] | self._rows["parameters"]
         self._hooks = {

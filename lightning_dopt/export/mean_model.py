@@ -72,13 +72,16 @@ def _mean_of_replicas(path: str, pointer: State, trust: bool) -> State:
     """Average the files of all ranks, for a main file of ``RestartPoints``."""
     with replica_files.same_format(path, pointer):
         size = int(pointer["world_size"])
-        files = [replica_files.file(path, str(pointer["replicas"]), rank, size) for rank in range(size)]
-    for rank, file in enumerate(files):
-        fs, place = url_to_fs(file)
-        if not fs.exists(place):
+        tag = str(pointer["replicas"])
+    files = []
+    for rank in range(size):
+        candidates = replica_files.candidates(path, tag, rank, size)
+        file = next(filter(whole_files.exists, candidates), None)
+        if file is None:
             raise FileNotFoundError(
-                f"{file} is missing: the mean needs every replica; copy it from the node of rank {rank}"
+                f"{candidates[0]} is missing: the mean needs every replica; copy it from the node of rank {rank}"
             )
+        files.append(file)
 
     def read(rank: int) -> State:
         return references.completed(lambda source: _read(files[source], trust), rank, files[rank])

@@ -7,11 +7,11 @@ Lightning names from here. ``_deferred.py`` chooses the package.
 from __future__ import annotations
 
 import re
-import warnings
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from lightning_dopt import _deferred
+from lightning_dopt._utils import user_code
 
 PACKAGE = _deferred.chosen or "lightning"
 """``"lightning"`` or ``"pytorch_lightning"``."""
@@ -60,6 +60,7 @@ if TYPE_CHECKING:
         Precision,
         TorchCheckpointIO,
     )
+    from lightning.pytorch.plugins.environments import LightningEnvironment
     from lightning.pytorch.strategies import (
         DDPStrategy,
         ModelParallelStrategy,
@@ -85,6 +86,7 @@ else:
     CheckpointIO = pytorch.plugins.CheckpointIO
     TorchCheckpointIO = pytorch.plugins.TorchCheckpointIO
     ClusterEnvironment = pytorch.plugins.ClusterEnvironment
+    LightningEnvironment = fabric.plugins.environments.LightningEnvironment
     Precision = pytorch.plugins.Precision
     DummyLogger = pytorch.loggers.logger.DummyLogger
     DDPStrategy = pytorch.strategies.DDPStrategy
@@ -100,13 +102,11 @@ else:
     rank_zero_only = pytorch.utilities.rank_zero_only
     sized_len = fabric.utilities.data.sized_len
 
-_WARNED: dict[Any, Any] = {}
-
 
 @rank_zero_only
-def rank_zero_warn(message: str) -> None:
-    """Warn under the name of the package, since a path and a line of its source would tell users nothing."""
-    warnings.warn_explicit(message, UserWarning, "lightning_dopt", 0, "lightning_dopt", _WARNED)
+def rank_zero_warn(message: str, line: user_code.SourceLine | None = None) -> None:
+    """Warn on rank 0, at a line of the user's code: by default the one that is running, such as the call of ``fit``."""
+    user_code.warn(message, line)
 
 
 __all__ = [
@@ -123,6 +123,7 @@ __all__ = [
     "DummyLogger",
     "EarlyStopping",
     "LightningDataModule",
+    "LightningEnvironment",
     "LightningModule",
     "MisconfigurationException",
     "ModelCheckpoint",

@@ -17,7 +17,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_dopt._utils.patch import patch, patched
+from lightning_dopt._utils.patch import patch, patched, wrap
 from lightning_dopt.lightning import PACKAGE, CheckpointConnector, ModelCheckpoint, TrainerFn, TrainerStatus, fabric
 
 
@@ -437,6 +437,31 @@ def configures_model(module: Any) -> AbstractContextManager[None]:
 def writes_logs(trainer: Any) -> bool:
     """Whether Lightning writes what is logged in this batch; ``False`` if that is not known."""
     return bool(getattr(trainer._logger_connector, "should_update_logs", False))
+
+
+def logged_step(trainer: Any) -> int:
+    """Return the step under which Lightning logs now. With several optimizers it is not ``global_step``."""
+    return int(getattr(trainer.fit_loop.epoch_loop, "_batches_that_stepped", trainer.global_step))
+
+
+def around_log_rows(stack: ExitStack, trainer: Any, wrapper: Callable[..., None]) -> None:
+    """Let ``wrapper(write, metrics, step)`` take each row on its way to the loggers, also an empty one. No hook sees rows."""
+    wrap(stack, trainer._logger_connector, "log_metrics", wrapper)
+
+
+def logs_batch(trainer: Any) -> bool:
+    """Whether the present row is that of a batch, not of an epoch or a validation."""
+    return trainer._logger_connector._first_loop_iter is not None
+
+
+def logged_names(trainer: Any) -> set[str]:
+    """Return the names in ``trainer.logged_metrics``; reading that property may start collectives."""
+    return set(trainer._logger_connector._logged_metrics)
+
+
+def validates_next(trainer: Any) -> bool:
+    """Whether a validation follows the present training batch."""
+    return bool(trainer.fit_loop.epoch_loop._should_check_val_fx(trainer.fit_loop._data_fetcher))
 
 
 def step_value(metric: Any) -> Any:

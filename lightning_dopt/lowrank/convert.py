@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Any, Literal
 import torch
 from torch import nn
 
+from lightning_dopt._utils import user_code
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank import _private, earlier_layers, notes, products, report
@@ -239,8 +239,7 @@ def _follow_earlier_weights(
         targets = list(dict.fromkeys(name.partition(".")[2] or name for each in earlier for name in each["layers"]))
         make_dense(model)
         convert_as(model, earlier)
-        warnings.warn(
+        user_code.warn(
             f"these weights are from a release that converted other layers, and the model now has those, {targets}; an "
-            "optimizer that exists already lacks them, so create it after loading",
-            stacklevel=1,
+            "optimizer that exists already lacks them, so create it after loading"
         )

@@ -11,7 +11,6 @@ When the backward pass reaches a block, its inputs are offered again, for activa
 from __future__ import annotations
 
 import threading
-import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -20,6 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from lightning_dopt._utils import user_code
 from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank import _private
@@ -341,9 +341,8 @@ class CrossLinear(Factors):
         self.is_sharded = True
         if isinstance(self.beta, nn.Parameter) and self.beta.dtype != self.a.dtype:
             self.beta = nn.Parameter(self.beta.detach().to(self.a.dtype), self.beta.requires_grad)
-            warnings.warn(
-                f"CR-Net: in shards beta is {self.a.dtype}, which rounds its small steps away; use mixed precision",
-                stacklevel=1,
+            user_code.warn(
+                f"CR-Net: in shards beta is {self.a.dtype}, which rounds its small steps away; use mixed precision"
             )
 
     def reset_parameters(self) -> None:

@@ -17,7 +17,6 @@ the rule "forward" and the error prediction are this package's.
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -25,6 +24,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from lightning_dopt._utils import user_code
 from lightning_dopt._utils.random import forked_random, random_state, set_random_state
 from lightning_dopt.lowrank.cross_layer import CrossLinear, Frame, Outputs, run
 
@@ -122,11 +122,10 @@ class Replay:
         worst = max(range(len(names)), key=errors.__getitem__)
         if errors[worst] <= self.tolerance:
             return True
-        warnings.warn(
+        user_code.warn(
             f"CR-Net: blocks {self.index - len(steps) + 1} to {self.index} are recovered forwards: the inverse through "
             f"{names[worst]}, with coefficients down to {values[:, worst].abs().min():.2g}, has an expected relative error of "
-            f"{errors[worst]:.1g} in {dtypes[worst]}, more than tolerance={self.tolerance:g}",
-            stacklevel=2,
+            f"{errors[worst]:.1g} in {dtypes[worst]}, more than tolerance={self.tolerance:g}"
         )
         return False
 

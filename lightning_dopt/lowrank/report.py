@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 import re
-import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 import torch
 from torch import Tensor, nn
 
+from lightning_dopt._utils import user_code
 from lightning_dopt.lowrank.choice import Conversion
 from lightning_dopt.lowrank.grass import GrassLinear
 from lightning_dopt.lowrank.lora import lora_layers
@@ -31,19 +31,17 @@ def warn_if_trained(dropped: Sequence[Matrix]) -> None:
     readable = [matrix for matrix in dropped if not matrix.weight.is_meta and min(matrix.shape) >= 16]
     sample = readable[:: max(1, len(readable) // _SAMPLE)]
     if 2 * sum(leading_share(matrix) > TRAINED for matrix in sample) > len(sample):
-        warnings.warn(
+        user_code.warn(
             "LowRank: the weights look pretrained, and this conversion discards them; keep them with method='lora', or "
-            "approximate them with method='factored', init='svd'",
-            stacklevel=4,
+            "approximate them with method='factored', init='svd'"
         )
 
 
 def warn_that_nothing_is_saved() -> None:
     """Warn of a conversion without any low-rank layer."""
-    warnings.warn(
+    user_code.warn(
         "LowRank: nothing is saved, since no layer between the first and the last would become smaller; lower the rank or "
-        "the budget, or name layers with targets=",
-        stacklevel=4,
+        "the budget, or name layers with targets="
     )
 
 
@@ -57,9 +55,8 @@ def relative_error(approximation: Tensor, weight: Tensor) -> float:
 def warn_if_far(errors: Sequence[float], advice: str) -> None:
     """Warn if the plain SVD has changed the weights much."""
     if errors and (mean := sum(errors) / len(errors)) > FAR:
-        warnings.warn(
-            f"LowRank: the SVD changes the weights by {mean:.0%} of their norm, which can ruin a pretrained model; {advice}",
-            stacklevel=3,
+        user_code.warn(
+            f"LowRank: the SVD changes the weights by {mean:.0%} of their norm, which can ruin a pretrained model; {advice}"
         )
 
 

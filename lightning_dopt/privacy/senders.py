@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 import threading
-import warnings
 from collections.abc import Callable
 from contextlib import ExitStack
 from types import FrameType
@@ -14,6 +13,7 @@ from typing import Any
 import torch.distributed as dist
 from torchmetrics import Metric
 
+from lightning_dopt._utils import user_code
 from lightning_dopt._utils.patch import patched, wrap
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import CombinedLoader, Trainer
@@ -139,9 +139,7 @@ class Senders:
             return True
         if (self.closed or trained) and what not in self._warned and self.trainer.is_global_zero:
             self._warned.add(what)
-            warnings.warn(
-                f"DifferentialPrivacy: {what} could reveal samples, so each rank keeps its own value", stacklevel=2
-            )
+            user_code.warn(f"DifferentialPrivacy: {what} could reveal samples, so each rank keeps its own value")
         return self.closed or trained
 
     def note_metrics(self, trained: bool) -> None:

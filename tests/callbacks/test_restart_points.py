@@ -89,7 +89,7 @@ def test_a_killed_run_goes_on_from_the_last_round(name: str, tmp_path: Path) -> 
 def test_other_numbers_of_workers_start_from_the_mean(tmp_path: Path) -> None:
     plan = plans.gossip(Lazy(Ring()))  # replicas differ, so that the mean is no replica
     on_ranks(run(tmp_path, plan, every=12))
-    files = [torch.load(f, weights_only=False) for f in sorted(tmp_path.glob("last.ckpt.replicas/*/*.ckpt"))]
+    files = [torch.load(f, weights_only=False) for f in sorted(tmp_path.glob("last.ckpt.replicas/*/*.replica"))]
     assert [f["global_step"] for f in files] == [12, 12]
     a, b = (f["state_dict"] for f in files)
     assert not torch.equal(a["net.0.weight"], b["net.0.weight"])

@@ -59,7 +59,7 @@ def renamed_keys(run):
 
 def _rank_files(folder):
     """The files of a checkpoint other than Lightning's own."""
-    return sorted(folder.rglob("*-of-*.ckpt"))
+    return sorted(folder.rglob("*-of-*.replica"))
 
 
 def _saved(run, name, seed):

@@ -707,7 +707,7 @@ def partial_checkpoint(run: Run) -> LightningModule:
     made.save_checkpoint(run.folder / "part.ckpt")
     made.strategy.barrier()
     assert set(saved_weights(run.folder / "part.ckpt")) == {"net.2.weight", "net.2.bias"}
-    for file in run.folder.rglob("*-of-*.ckpt"):
+    for file in run.folder.rglob("*-of-*.replica"):
         assert not any("net.0" in name for name in torch.load(file, weights_only=False).get("state_dict", ()))
     again = Adapter()
     run.fit(again, ckpt=run.folder / "part.ckpt", max_epochs=3)

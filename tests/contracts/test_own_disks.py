@@ -104,7 +104,7 @@ def error_of(name, place, path="last"):
 
 
 def own_file(nodes, node):
-    (file,) = nodes.disks[node].glob("last.ckpt.replicas/*/*.ckpt")
+    (file,) = nodes.disks[node].glob("last.ckpt.replicas/*/*.replica")
     return file
 
 
@@ -169,7 +169,7 @@ def test_a_link_and_names_with_a_metric_of_each_rank(nodes):
 def test_a_lost_damaged_or_foreign_file_is_named_with_its_node(name, nodes):
     stopped(nodes, name)
     file = own_file(nodes, 1)
-    (other,) = nodes.disks[1].glob("step=6.ckpt.replicas/*/*.ckpt")
+    (other,) = nodes.disks[1].glob("step=6.ckpt.replicas/*/*.replica")
     sound = file.read_bytes()
 
     def job(rank):
@@ -186,7 +186,7 @@ def test_a_lost_damaged_or_foreign_file_is_named_with_its_node(name, nodes):
     assert first == second
     for error, cause in zip(first, ("cannot read", "belongs to another save", "is missing"), strict=True):
         assert cause in error
-        assert "00001-of-00002.ckpt" in error
+        assert "00001-of-00002.replica" in error
         assert "node 1" in error
 
 
@@ -225,7 +225,7 @@ def test_a_full_disk_on_one_node_ends_all_ranks_and_keeps_the_save_before(nodes)
             if rank == 1:
                 WholeFiles.save_checkpoint = lambda *_, **__: open("/dev/full", "wb", buffering=0).write(b"x")  # noqa: SIM115
 
-        with pytest.raises(OSError, match=r"cannot write .*00001-of-00002.ckpt on node 1 .*No space left"):
+        with pytest.raises(OSError, match=r"cannot write .*00001-of-00002.replica on node 1 .*No space left"):
             train("diloco", STEPS, [saver(nodes.place)], watch=Watch(7, fill))
 
     nodes.run(job)
@@ -382,7 +382,7 @@ def at_home(homes, job):
 
 
 def ranks_with_files(home):
-    return {int(file.name[:5]) for file in home.glob("**/*.replicas/*/*.ckpt")}
+    return {int(file.name[:5]) for file in home.glob("**/*.replicas/*/*.replica")}
 
 
 @pytest.mark.parametrize("name", FAMILIES)

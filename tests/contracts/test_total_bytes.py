@@ -117,7 +117,13 @@ def test_the_cost_of_the_mean_is_told_once_and_the_total_reaches_the_logger(tmp_
         consensus.NOTICEABLE = math.inf  # a quick mean is not worth a line
         trainer(diloco(), max_steps=3, val_check_interval=3).fit(Regressor(wide, adam), regression(64), regression(8))
         consensus.NOTICEABLE = 0.0
-        made = trainer(diloco(), max_steps=7, val_check_interval=3, logger=CSVLogger(tmp_path, "", ""))
+        made = trainer(
+            diloco(),
+            max_steps=7,
+            val_check_interval=3,
+            logger=CSVLogger(tmp_path, "", ""),
+            callbacks=[dopt.callbacks.CommReport()],
+        )
         made.fit(Regressor(wide, adam), regression(64), regression(8))
         return [line for line in said if "Averaging the model for" in line], made.strategy.world.ledger.total
 

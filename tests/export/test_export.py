@@ -144,7 +144,7 @@ def test_restart_points_give_the_mean_of_their_replicas(tmp_path: Path) -> None:
     mean = {name: (first[name] + second[name]) / 2 for name in first}
     torch.testing.assert_close(load_file(tmp_path / "out/model.safetensors"), mean)
     next(tmp_path.rglob("00001-of-*")).unlink()
-    with pytest.raises(OSError, match=r"00001-of-00002.ckpt is missing: .* from the node of rank 1$"):
+    with pytest.raises(OSError, match=r"00001-of-00002.replica is missing: .* from the node of rank 1$"):
         run(tmp_path / "last.ckpt", tmp_path / "none")
     (tmp_path / "last.ckpt").unlink()
     with pytest.raises(OSError, match=r"only files of its own ranks; export on the node of rank 0$"):

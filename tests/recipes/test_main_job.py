@@ -116,7 +116,7 @@ def train_stop_resume_export(nodes: list[Path], recipe: str, total: int, options
         sent += json.loads((root / "link.json").read_text())["sent"]
     assert steps(nodes[0]) == steps(nodes[1]) == list(range(1, total + 1)), said  # no step is lost, none repeated
     assert list(nodes[1].parent.iterdir()) == [nodes[1]]  # nothing is under the first node's path
-    assert list((nodes[1] / run).glob("checkpoints/last.ckpt.replicas/*/00001-of-00002.ckpt"))
+    assert list((nodes[1] / run).glob("checkpoints/last.ckpt.replicas/*/00001-of-00002.replica"))
     forked.run([*DOPT, "export", run / "checkpoints" / "last.ckpt", root / "model"], nodes[0], timeout=600)
     with open(nodes[0] / run / "version_1" / "metrics.csv") as file:
         loss = [float(row["val/loss"]) for row in csv.DictReader(file) if row["val/loss"]][-1]

@@ -99,7 +99,7 @@ def test_a_read_only_disk_is_one_line_before_training(monkeypatch) -> None:
 @pytest.mark.slow
 def test_a_damaged_file_of_a_rank_is_one_line() -> None:
     fit()
-    (file,) = Path("saved").glob("a.ckpt.replicas/*/*.ckpt")
+    (file,) = Path("saved").glob("a.ckpt.replicas/*/*.replica")
     file.write_bytes(file.read_bytes()[:200])
     with pytest.raises(BadInputError, match=file.name):
         fit("--ckpt_path=saved/a.ckpt")

@@ -24,6 +24,7 @@ import torch.distributed as dist
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 from lightning.pytorch.loops.training_epoch_loop import _TrainingEpochLoop
 from lightning.pytorch.trainer.connectors.signal_connector import _SignalConnector
+from lightning.pytorch.utilities.exceptions import SIGTERMException
 from packaging.version import Version
 
 from lightning_dopt import Delay, Every, Int8, Plan, ReplicaStrategy, Ring, Sync, SyncError, plans
@@ -48,6 +49,7 @@ from tests.support.failing_ranks import SOON, fit, only_line, run
 from tests.support.forked import Forked
 from tests.support.ports import free_port
 from tests.support.trainer_tools import Regressor, regression, trainer
+from tests.support.versions import AFTER_SIGTERM
 
 # ---------------------------------------------------------------------- a rank that fails
 
@@ -197,7 +199,7 @@ def test_sigterm_stops_all_at_the_same_step(tmp_path: Path, late: bool) -> None:
             process.terminate()
         (tmp_path / "signaled").mkdir()
         ended = processes.join(SOON)
-    assert [e.code for e in ended.values()] == [0, 0]
+    assert [e.code for e in ended.values()] == [AFTER_SIGTERM, 0]
     steps = {torch.load(p, weights_only=False)["global_step"] for p in tmp_path.rglob("*") if p.is_file()}
     assert steps == {11} if not late else steps in ({8}, {11}, {12})  # one meeting later than rank 0 got the signal
 
@@ -237,16 +239,19 @@ def test_an_error_within_backward_is_told_and_the_run_saved(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-def test_sigterm_to_rank_0_alone_stops_all() -> None:
+@pytest.mark.parametrize("status", [0, 143])
+def test_sigterm_to_rank_0_alone_stops_all(status: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With the status of each version of Lightning, which kills rank 0 if a child of it has any but 0."""
+    monkeypatch.setattr(SIGTERMException, "__init__", lambda self: SystemExit.__init__(self, status))
     ended = run(fit(Troubled(terminate, 0, 5), plans.local_sgd(4), 3), 3)
-    assert [e.code for e in ended.values()] == [0, 0, 0]
+    assert [e.code for e in ended.values()] == [status, 0, 0]
     assert not any(e.errors for e in ended.values())
 
 
 @pytest.mark.slow
 def test_sigterm_to_the_only_rank(tmp_path: Path) -> None:
     ended = run(fit(Troubled(terminate, 0, 5), Plan(), 1, callbacks=[OnExceptionCheckpoint(str(tmp_path))]), 1)
-    assert ended[0].code == 0
+    assert ended[0].code == AFTER_SIGTERM
     assert [torch.load(p, weights_only=False)["global_step"] for p in tmp_path.glob("*.ckpt")] == [6]
 
 
@@ -254,7 +259,7 @@ def test_sigterm_to_the_only_rank(tmp_path: Path) -> None:
 def test_sigterm_does_not_wait_long_for_the_next_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stop_signal, "PATIENCE", 0.0)
     ended = run(fit(Troubled(terminate, 1, 5), plans.local_sgd(1000), 2), 2)
-    assert ended[1].code == 0
+    assert ended[1].code == AFTER_SIGTERM
     only_line(ended[0], r"rank 0, .* from rank 1, which failed at step \d+ with SIGTERMException .*")
 
 

@@ -175,7 +175,7 @@ def test_the_main_file_is_written_while_other_ranks_write_and_named_only_if_they
             if trainer.global_step == 5:
                 self.full = True
                 with pytest.raises(
-                    OSError, match=r"cannot write \S*00001-of-00002.ckpt on node 0 \S*: \[Errno 28\] No space left$"
+                    OSError, match=r"cannot write \S*00001-of-00002.replica on node 0 \S*: \[Errno 28\] No space left$"
                 ):
                     trainer.save_checkpoint(path)
 

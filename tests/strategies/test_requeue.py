@@ -147,7 +147,7 @@ def test_the_job_is_saved_and_requeued(name: str, scontrol: Path, tmp_path: Path
         assert torch.equal(undisturbed, warned)
         assert torch.equal(undisturbed, resumed)
     assert (tmp_path / "requeued").read_text().splitlines() == ["requeue 7"]
-    assert len(list(tmp_path.glob("hpc_ckpt_1.ckpt.replicas/*/*.ckpt"))) == 2
+    assert len(list(tmp_path.glob("hpc_ckpt_1.ckpt.replicas/*/*.replica"))) == 2
 
 
 @pytest.mark.slow
@@ -178,4 +178,4 @@ def test_a_rank_is_warned_while_another_waits_to_validate(
 
     assert on_ranks(job) == [(24, 24)] * 2
     assert (tmp_path / "requeued").read_text().splitlines() == ["requeue 7"]
-    assert len(list(tmp_path.glob("hpc_ckpt_1.ckpt.replicas/*/*.ckpt"))) == 2
+    assert len(list(tmp_path.glob("hpc_ckpt_1.ckpt.replicas/*/*.replica"))) == 2

@@ -276,11 +276,6 @@ def test_generators_of_the_user_are_saved() -> None:
     assert all(torch.equal(a, b) for a, b in zip(again[1:], rest, strict=True))
 
 
-def test_inexact_loaders_are_named() -> None:
-    with pytest.warns(UserWarning, match="persistent_workers"):
-        ResumableLoader(DataLoader(Noisy(), BATCH, num_workers=1, persistent_workers=True), seeded_start(1))
-
-
 # ---------------------------------------------------------------- whole runs
 
 

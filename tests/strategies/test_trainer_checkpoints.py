@@ -67,7 +67,7 @@ def test_main_file_is_the_mean_of_the_replicas_and_loads_everywhere(tmp_path: Pa
     assert a == b
     assert a["val"] == a["again"] == a["ddp"]
     (tag,) = folders(tmp_path / "a/step=2.ckpt")
-    assert files(tag) == ["00000-of-00002.ckpt", "00001-of-00002.ckpt"]
+    assert files(tag) == ["00000-of-00002.replica", "00001-of-00002.replica"]
     main = torch.load(tmp_path / "a/step=2.ckpt", weights_only=True)
     states = [torch.load(tag / f, weights_only=True)["state_dict"] for f in files(tag)]
     assert not torch.equal(states[0]["net.0.weight"], states[1]["net.0.weight"])
@@ -211,9 +211,9 @@ def test_unreadable_checkpoints_give_one_line(tmp_path: Path) -> None:
         fitter.fit(Regressor(), regression())
         fitter.save_checkpoint(tmp_path / "x.ckpt")
         torch.distributed.barrier()
-        replica = folders(tmp_path / "x.ckpt")[0] / f"0000{rank}-of-00002.ckpt"
+        replica = folders(tmp_path / "x.ckpt")[0] / f"0000{rank}-of-00002.replica"
         replica.write_bytes(replica.read_bytes()[:200])
-        with pytest.raises(ValueError, match=r"^cannot read the checkpoint .*-of-00002.ckpt: .+") as error:
+        with pytest.raises(ValueError, match=r"^cannot read the checkpoint .*-of-00002.replica: .+") as error:
             trainer(ReplicaStrategy(plan=PLAN), max_steps=3).fit(
                 Regressor(), regression(), ckpt_path=tmp_path / "x.ckpt"
             )
@@ -276,7 +276,7 @@ def test_other_world_size_and_missing_replicas_start_from_the_mean(tmp_path: Pat
     for start, said, _ in resume(2):
         assert not torch.equal(start, mean)
         assert said == []
-    (folders(path)[0] / "00001-of-00002.ckpt").unlink()
+    (folders(path)[0] / "00001-of-00002.replica").unlink()
     answers = resume(2)
     assert all(torch.equal(start, mean) for start, _, _ in answers)
     assert "replicas of rank(s) 1 are missing" in answers[0][1][0]
@@ -391,7 +391,7 @@ def test_another_policy_for_buffers_is_refused_on_resume(tmp_path: Path) -> None
 def test_files_of_one_name_at_two_web_addresses_are_two_files(tmp_path: Path) -> None:
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
-        (tmp_path / name / "00000-of-00002.ckpt").write_text(name)
+        (tmp_path / name / "00000-of-00002.replica").write_text(name)
 
     class Quiet(SimpleHTTPRequestHandler):
         def log_message(self, *_: Any) -> None: ...
@@ -399,7 +399,7 @@ def test_files_of_one_name_at_two_web_addresses_are_two_files(tmp_path: Path) ->
     with ThreadingHTTPServer(("127.0.0.1", 0), partial(Quiet, directory=str(tmp_path))) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         for name in ("a", "b"):
-            with replica_files.local(f"http://127.0.0.1:{server.server_port}/{name}/00000-of-00002.ckpt") as place:
+            with replica_files.local(f"http://127.0.0.1:{server.server_port}/{name}/00000-of-00002.replica") as place:
                 assert Path(place).read_text() == name
         server.shutdown()
 

@@ -115,7 +115,7 @@ def test_validation_measures_the_mean_model_and_fit_leaves_it() -> None:
             fitter = trainer(strategy, max_epochs=2, callbacks=[trace, seen], num_sanity_val_steps=1, logger=log)
             fitter.fit(module, regression(), val)
             assert [row["comm/bytes"] for row in log.rows if "val_loss" in row] == [4 * 49, 2 * 4 * 49]
-            assert all("consensus/distance" not in row for row in log.rows[:4])  # nothing has been measured yet
+            assert all("val_loss" in row for row in log.rows)
             out.append((trace.stacked(), seen.losses, seen.distances, flat(module)))
         return out
 
@@ -195,8 +195,7 @@ def test_logged_numbers() -> None:
             last = step - step % 2
             distance = ((a[last - 1] - b[last - 1]) / 2).norm()
             assert row["consensus/distance"] == pytest.approx(float(distance), rel=1e-5, abs=1e-12)
-    assert {"comm/bytes", "consensus/distance"} <= bars_a[-1]
-    assert "comm/link_s" not in bars_a[-1]
+    assert bars_a[-1] == {"comm/MB"}
     assert float(metrics["comm/bytes"]) == 2 * (size + 4 * blocks)
     assert metrics["comm/bytes"].dtype == torch.float64
     assert entries["consensus"].bytes == 0
@@ -337,7 +336,7 @@ def test_progress_bar_shows_the_numbers(capfd: pytest.CaptureFixture[str]) -> No
         callbacks=[TQDMProgressBar()],
     )
     out = "".join(capfd.readouterr())
-    assert f"comm/bytes={2 * 4 * 49}" in out
+    assert f"comm/MB={2 * 4 * 49 / 1e6}" in out
     assert "comm/stall_s=" not in out
 
 

@@ -1,5 +1,8 @@
 """Collectives that the user's code calls in every step cross the slow link, so they get a warning."""
 
+import linecache
+import warnings
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -64,3 +67,29 @@ def test_a_plain_loop_warns_of_an_optimizer_with_its_own_group():
         return count(lines)
 
     assert on_ranks(job)[0] == 1
+
+
+@pytest.mark.parametrize("strategy", ["gossip", "slow_link"])
+def test_the_warning_names_the_line(strategy):
+    class Reduces(Regressor):
+        def training_step(self, *args):
+            dist.all_reduce(torch.ones(1))
+            return super().training_step(*args)
+
+    def lines_of(module):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            trainer(strategy, max_steps=6).fit(module, regression())
+        found = [each for each in caught if count([str(each.message)])]
+        return [
+            (linecache.getline(each.filename, each.lineno).strip(), "optimizer" in str(each.message)) for each in found
+        ]
+
+    def job(rank):
+        return [lines_of(module) for module in (Logs(every=1), Reduces(), Regressor(optimizer=Shares))]
+
+    assert on_ranks(job)[0] == [
+        [('self.log("one", 1.0, sync_dist=True)', False)],
+        [("def training_step(self, *args):", False)],
+        [("def step(self, closure=None):", True)],
+    ]

@@ -58,6 +58,7 @@ class AsyncGossipStrategy(AsyncStrategy):
         cluster_environment: See ``DDPStrategy``.
         checkpoint_io: See ``DDPStrategy``.
         precision_plugin: See ``DDPStrategy``.
+        log_metrics: Whether loggers, callbacks and the progress bar get the metrics ``comm/*`` and ``consensus/*``.
 
     Raises:
         ValueError: an argument outside its range; a graph that pairs cannot use, when the Trainer is made.
@@ -81,6 +82,7 @@ class AsyncGossipStrategy(AsyncStrategy):
         cluster_environment: ClusterEnvironment | None = None,
         checkpoint_io: CheckpointIO | None = None,
         precision_plugin: Precision | None = None,
+        log_metrics: bool = True,
     ) -> None:
         name = type(self).__name__
         super().__init__(
@@ -94,6 +96,7 @@ class AsyncGossipStrategy(AsyncStrategy):
             cluster_environment=cluster_environment,
             checkpoint_io=checkpoint_io,
             precision_plugin=precision_plugin,
+            log_metrics=log_metrics,
         )
         self.topology = as_part(name, "topology", topology if topology is not None else Ring(), Topology)
         self.momentum: Momentum = momentum

@@ -53,6 +53,7 @@ class AsyncLocalStrategy(AsyncStrategy):
         cluster_environment: See ``DDPStrategy``.
         checkpoint_io: See ``DDPStrategy``.
         precision_plugin: See ``DDPStrategy``.
+        log_metrics: Whether loggers, callbacks and the progress bar get the metrics ``comm/*`` and ``consensus/*``.
 
     Raises:
         ValueError: an argument outside its range, or a codec that a hub cannot use; shares or speeds for another number of ranks,
@@ -77,6 +78,7 @@ class AsyncLocalStrategy(AsyncStrategy):
         cluster_environment: ClusterEnvironment | None = None,
         checkpoint_io: CheckpointIO | None = None,
         precision_plugin: Precision | None = None,
+        log_metrics: bool = True,
     ) -> None:
         name = type(self).__name__
         super().__init__(
@@ -90,6 +92,7 @@ class AsyncLocalStrategy(AsyncStrategy):
             cluster_environment=cluster_environment,
             checkpoint_io=checkpoint_io,
             precision_plugin=precision_plugin,
+            log_metrics=log_metrics,
         )
         self.rule = rule
         if isinstance(local_steps, int):

@@ -7,13 +7,13 @@ import json
 import math
 import os
 import re
-import warnings
 from typing import Any
 
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from lightning_dopt._utils import user_code
 from lightning_dopt.combine import Contribution
 from lightning_dopt.comm import plain
 from lightning_dopt.comm.hosting import LAUNCHER_FOLDER
@@ -284,10 +284,9 @@ def warn_of_unused(engine: Engine) -> None:
             continue
         codec = spreader(engine.plan, sync, engine.world.size)
         if isinstance(codec, Compressor) and not codec.layerwise:
-            warnings.warn(
+            user_code.warn(
                 f"{unused[0]!r} has no gradient on this rank, but the error of {codec!r} moves it; freeze parameters that no "
-                "rank uses",
-                stacklevel=1,
+                "rank uses"
             )
             return
 

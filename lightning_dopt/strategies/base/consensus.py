@@ -19,12 +19,9 @@ from lightning_dopt.engine.shared_model import CompressedMean, anchors_of, mean_
 from lightning_dopt.flat.slots import STATISTICS, Lane, real, shaped
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.strategies.base.anchor_model import has_anchors
-from lightning_dopt.strategies.base.start import COSTLY
+from lightning_dopt.strategies.base.start import COSTLY, NOTICEABLE
 from lightning_dopt.strategies.base.weights import LeftWeights, WeightSwap
 from lightning_dopt_command.units import as_bytes, as_seconds
-
-NOTICEABLE = 10.0
-"""Seconds of a mean after which the user is told of its progress, and of its cost."""
 
 
 class _Change(IntEnum):

@@ -29,6 +29,7 @@ class CommonOptions(TypedDict, total=False):
     cluster_environment: ClusterEnvironment | None
     checkpoint_io: CheckpointIO | None
     precision_plugin: Precision | None
+    log_metrics: bool
 
 
 class FixedRankOptions(CommonOptions, total=False):

@@ -7,8 +7,6 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any
 
-import torch
-
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.comm import Link
 from lightning_dopt.comm.ledger import Ledger
@@ -16,6 +14,9 @@ from lightning_dopt.comm.world import World
 from lightning_dopt.engine import Engine
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule
+from lightning_dopt.strategies.base import log_rows
+
+_DETAILS = ("comm/bytes/", "comm/bytes_per_step", "comm/overhead_bytes")
 
 
 class Meter:
@@ -75,23 +76,28 @@ class Meter:
         return due or trainer.is_last_batch or 0 < trainer.max_steps <= trainer.global_step
 
     def log(self, module: LightningModule, engine: Engine, distance: float | None) -> None:
-        """Log the counts so far, some of them in the progress bar."""
+        """Log the counts so far."""
         self._has_unlogged_step = False
-        ledger = self.world.ledger
-        clock = self.world.clock
-        shown: dict[str, float] = {}
+        log_ledger(module, self.world.ledger, engine.step, self._further_numbers(engine, distance))
+
+    def numbers(self, engine: Engine) -> dict[str, float]:
+        """Return the counts so far, by the names of their metrics."""
+        return self._further_numbers(engine, None) | _of_ledger(self.world.ledger, engine.step)
+
+    def _further_numbers(self, engine: Engine, distance: float | None) -> dict[str, float]:
+        # A sync has its column before its first message.
+        numbers = {f"comm/bytes/{runner.label}": 0.0 for runner in engine.all_runners}
         if distance is not None:
-            shown["consensus/distance"] = distance
-        quiet: dict[str, float] = {}
+            numbers["consensus/distance"] = distance
         if self.world.links is not None:
-            quiet |= {"comm/lost_peers": len(self.world.lost), "comm/skipped": ledger.skipped}
+            numbers |= {"comm/lost_peers": len(self.world.lost), "comm/skipped": self.world.ledger.skipped}
         if self.world.leave_out is not None:
-            quiet["comm/late"] = self.world.leave_out.missed
+            numbers["comm/late"] = self.world.leave_out.missed
         if engine.fitter is not None:
-            quiet |= {f"comm/{name}": engine.fitter.rung.options[name] for name in ("sync_every", "bits")}
-        if clock is not None:
-            quiet |= {"comm/link_s": clock.now, "comm/link_stall_s": clock.stall_s}
-        log_ledger(module, ledger, engine.step, shown, quiet)
+            numbers |= {f"comm/{name}": engine.fitter.rung.options[name] for name in ("sync_every", "bits")}
+        if (clock := self.world.clock) is not None:
+            numbers |= {"comm/link_s": clock.now, "comm/link_stall_s": clock.stall_s}
+        return numbers
 
 
 def check_step_seconds(owner: str, seconds: float | None, link: Link | None) -> float | None:
@@ -108,31 +114,26 @@ def check_step_seconds(owner: str, seconds: float | None, link: Link | None) -> 
 
 
 def log_ledger(
-    module: LightningModule,
-    ledger: Ledger,
-    steps: int,
-    shown: Mapping[str, float] = MappingProxyType({}),
-    quiet: Mapping[str, float] = MappingProxyType({}),
+    module: LightningModule, ledger: Ledger, steps: int, further: Mapping[str, float] = MappingProxyType({})
 ) -> None:
-    """Log the counts of a ledger after ``steps`` steps, with further numbers: ``shown`` also in the progress bar."""
-    shown = {"comm/bytes": ledger.bytes, **shown}
-    quiet = {"comm/total_bytes": ledger.total, "comm/stall_s": ledger.stall_s, **quiet}
-    detailed: dict[str, float] = {}
-    if steps % max(1, getattr(module.trainer, "log_every_n_steps", 1)) == 0:
-        detailed = {"comm/bytes_per_step": ledger.bytes / steps, "comm/overhead_bytes": ledger.overhead}
-        detailed |= {f"comm/bytes/{label}": entry.bytes for label, entry in ledger.entries.items() if entry.bytes}
-    for name, number in {**shown, **detailed, **quiet}.items():
-        module.log(name, exact(number), prog_bar=name in shown, on_step=True, on_epoch=False, batch_size=1)
+    """Log the counts of a ledger after ``steps`` steps, with further numbers. The progress bar gets the payload."""
+    if log_rows.rows_of(module) is None:
+        return
+    numbers = {**further, **_of_ledger(ledger, steps)}
+    if steps % max(1, getattr(module.trainer, "log_every_n_steps", 1)):
+        # Some strategies come here in every step, and self.log is slow.
+        details = {name: numbers.pop(name) for name in list(numbers) if name.startswith(_DETAILS)}
+        log_rows.note(module, details)
+    log_rows.log(module, numbers, on_step=True, on_epoch=False)
+    module.log("comm/MB", ledger.bytes / 1e6, prog_bar=True, logger=False, on_step=True, on_epoch=False, batch_size=1)
 
 
-def log_total(trainer: Any, ledger: Ledger) -> None:
-    """Log all bytes at the end of training, with the last mean and checkpoints. ``self.log`` cannot be used there."""
-    total = exact(ledger.total)
-    trainer.callback_metrics["comm/total_bytes"] = trainer.logged_metrics["comm/total_bytes"] = total
-    for logger in trainer.loggers:
-        logger.log_metrics({"comm/total_bytes": float(total)}, step=max(0, trainer.global_step - 1))
-
-
-def exact(number: float) -> torch.Tensor:
-    """A number for a log in double precision; single precision cannot count beyond 16 million bytes."""
-    return torch.scalar_tensor(number, dtype=torch.float64)
+def _of_ledger(ledger: Ledger, steps: int) -> dict[str, float]:
+    numbers = {
+        "comm/bytes": ledger.bytes,
+        "comm/total_bytes": ledger.total,
+        "comm/stall_s": ledger.stall_s,
+        "comm/bytes_per_step": ledger.bytes / max(1, steps),
+        "comm/overhead_bytes": ledger.overhead,
+    }
+    return numbers | {f"comm/bytes/{label}": entry.bytes for label, entry in ledger.entries.items() if entry.bytes}

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from functools import partial
 
 import torch
 from torch import Tensor
 
-from lightning_dopt._utils import later
+from lightning_dopt._utils import later, user_code
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.lines import Lines, values
@@ -78,10 +77,9 @@ class SafetyNet:
 
     def _warn_of_slip(self, finding: str) -> None:
         if self._engine().world.rank == 0:
-            warnings.warn(
+            user_code.warn(
                 f"{finding} without a step that the strategy has seen, so the ranks have trained alone; change the weights "
-                "by step() of an optimizer from self.optimizers()",
-                stacklevel=1,
+                "by step() of an optimizer from self.optimizers()"
             )
 
     # ------------------------------------------------------------------ ranks that must be equal
@@ -119,10 +117,9 @@ class SafetyNet:
         name = next(name for name, differs in zip(names, apart, strict=True) if differs)
         when = f"training ends after step {step}, and" if is_end else f"step {step}:"
         if ranks.rank == 0:
-            warnings.warn(
+            user_code.warn(
                 f"{when} ranks that must train one model have different weights, such as {name!r}; let them take the same "
-                "steps, and change weights and averaged gradients alike on all of them",
-                stacklevel=1,
+                "steps, and change weights and averaged gradients alike on all of them"
             )
 
     # ------------------------------------------------------------------ the end

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 from torch import nn
 
 from lightning_dopt.engine import equal
@@ -10,12 +12,15 @@ from lightning_dopt_command.units import as_bytes
 
 COSTLY = 1_000_000
 """Bytes outside the plan from which a user is told how to avoid them: seconds on a slow link."""
+NOTICEABLE = 10.0
+"""Seconds from which a wait is worth a line."""
 
 
 def share_start(module: nn.Module) -> None:
     """Give all ranks rank 0's weights and buffers. Only tensors that differ are sent. Collective, on the default group."""
+    began = time.perf_counter()
     sent = equal.share([*module.parameters(), *module.buffers()], 0)
-    if sent >= COSTLY:
+    if sent >= COSTLY and time.perf_counter() - began >= NOTICEABLE:
         rank_zero_info(
             f"{as_bytes(sent)} of the weights differ between ranks and were sent; with the same seed on all, nothing is"
         )

@@ -15,14 +15,21 @@ from torch import Tensor
 from torch.optim import Optimizer
 from typing_extensions import Self, override
 
-from lightning_dopt._utils.checks import check_duration
+from lightning_dopt._utils.checks import check_duration, check_flag
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.checkpoints.rank_files import RankFiles
 from lightning_dopt.comm import groups, hosting, outside, plain, single
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.waits import Waiting
-from lightning_dopt.lightning import TrainerFn, TrainerStatus, _private, rank_zero_info
+from lightning_dopt.lightning import (
+    LightningEnvironment,
+    SIGTERMException,
+    TrainerFn,
+    TrainerStatus,
+    _private,
+    rank_zero_info,
+)
 from lightning_dopt.processes import devices, failure, rendezvous
 from lightning_dopt.processes.hangs import Hangs
 from lightning_dopt.processes.stop_signal import StopSignal
@@ -31,8 +38,8 @@ from lightning_dopt.strategies.base.checks import refuse_unequal_loaders
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.flags import FlagExchange, PendingStop
 from lightning_dopt.strategies.base.gain import Gain
+from lightning_dopt.strategies.base.log_rows import LogRows
 from lightning_dopt.strategies.base.machines import Machines
-from lightning_dopt.strategies.base.meter import log_total
 from lightning_dopt.strategies.base.options import (
     accept_options_of_ddp,
     check_backend,
@@ -57,6 +64,7 @@ class BaseStrategy(RankFiles):
         timeout: How long a rank waits for others before it raises an error; a number means seconds.
         process_group_backend: ``"gloo"``, ``"nccl"``, or others that torch has, also one per device (``"cpu:gloo,cuda:nccl"``);
             ``None`` picks by device.
+        log_metrics: Whether loggers, callbacks and the progress bar get the metrics ``comm/*`` and ``consensus/*``.
         **options: The options of Lightning's strategy: ``accelerator``, ``parallel_devices``, ``cluster_environment``,
             ``checkpoint_io`` and ``precision_plugin``, which the Trainer otherwise chooses.
 
@@ -78,6 +86,9 @@ class BaseStrategy(RankFiles):
     """Runs the plan between replicas during a fit; ``None`` without a plan."""
     machines = Machines()
     """Where the ranks of the present fit are."""
+    log_metrics = True
+    log_rows: LogRows | None = None
+    """Adds the metrics of the package to the log while a fit trains."""
     __signature__: inspect.Signature | None
     _watch: Watch | None = None
     _signal: StopSignal | None = None
@@ -86,10 +97,13 @@ class BaseStrategy(RankFiles):
     _unused: dict[str, Any] | None = None
     """All other attributes, as they were before the first run."""
 
-    def __init__(self, *, timeout: timedelta | float, process_group_backend: str | None, **options: Any) -> None:
+    def __init__(
+        self, *, timeout: timedelta | float, process_group_backend: str | None, log_metrics: bool = True, **options: Any
+    ) -> None:
         name = type(self).__name__
         self.timeout = check_duration(name, "timeout", timeout)
         check_backend(name, process_group_backend)
+        self.log_metrics = check_flag(name, "log_metrics", log_metrics)
         self._own_states: dict[Optimizer, State] = {}
         """The optimizer states of this replica, where the end of training has replaced them by means."""
         self._flags = FlagExchange(self, self._name_failed_rank)
@@ -246,6 +260,9 @@ class BaseStrategy(RankFiles):
         super().on_train_start()
         with self._name_failed_rank("comparison of loaders"):
             refuse_unequal_loaders(self._trainer.num_training_batches)
+        self._close_log_rows()  # a tuner starts training several times in one fit
+        if self.log_metrics:
+            self.log_rows = LogRows(self._trainer)
         self._start_training()
         self._warn_at_start()
         self._gain = Gain(self.ledger, self._complete_steps)
@@ -300,6 +317,7 @@ class BaseStrategy(RankFiles):
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduce a tensor over all ranks, by default to the mean, as for ``self.log(..., sync_dist=True)``."""
         if isinstance(tensor, Tensor) and dist.is_initialized():
+            self._on_collective()
             outside.count_all_reduce(tensor.nbytes, group)
         with self._name_failed_rank("reduction of a metric"):
             # Lightning does not move logged values to the device.
@@ -312,11 +330,15 @@ class BaseStrategy(RankFiles):
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
         """Stack the tensors of all ranks, on the device of ``tensor``."""
         if dist.is_initialized():
+            self._on_collective()
             outside.count_all_gather(tensor.nbytes, group)
         with self._name_failed_rank("all_gather"):
             if devices.must_move_to_device(tensor, self.root_device, group):
                 return super().all_gather(tensor.to(self.root_device), group, sync_grads).cpu()
             return super().all_gather(tensor, group, sync_grads)
+
+    def _on_collective(self) -> None:
+        """Notice a call of :meth:`reduce` or :meth:`all_gather`."""
 
     # ------------------------------------------------------------------ agreement to stop
 
@@ -374,7 +396,13 @@ class BaseStrategy(RankFiles):
         agreed_to_stop = self._signal is not None and self._signal.agreed
         if self._watch is not None and not agreed_to_stop:
             self._watch.failed(exception, self._step)
+        is_child = self.local_rank > 0 and isinstance(self.cluster_environment, LightningEnvironment)
+        if agreed_to_stop and is_child and isinstance(exception, SIGTERMException):
+            # After Lightning 2.6 the status is 143, for which its launcher would kill the first rank while that still saves.
+            exception.code = 0
         super().on_exception(exception)
+        if self.log_rows is not None:
+            self.log_rows.on_exception()
 
     def _unite_optimizers(self) -> None:
         """Average the weights that optimizers keep, before the mean of all replicas is left in the module. Collective."""
@@ -404,7 +432,13 @@ class BaseStrategy(RankFiles):
         has_others = self.world_size > 1 and not self._joins_hosted_runs
         if self._gain is not None and has_others and (line := self._last_line(self._gain)):
             rank_zero_info(line)
-        log_total(self._trainer, self.ledger)
+        if self.log_rows is not None:
+            self.log_rows.end(self.ledger.total)
+
+    def _close_log_rows(self) -> None:
+        if self.log_rows is not None:
+            self.log_rows.close()
+            self.log_rows = None
 
     @property
     def _complete_steps(self) -> int:
@@ -433,6 +467,7 @@ class BaseStrategy(RankFiles):
     @override
     def teardown(self) -> None:
         """Release what belongs to this fit, without waiting for other ranks."""
+        self._close_log_rows()
         driver, self.driver = self.driver, None
         if driver is not None:
             driver.close()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+from lightning_dopt._utils import user_code
 from lightning_dopt.comm import groups
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.lightning._private import count_collectives, ranks_of_groups
@@ -19,9 +22,13 @@ _IN_LOOP = (
     "the training code calls a collective in every step, such as an all-reduce or a gather, which waits for the link; "
     "remove it, or call it only in steps that log"
 )
-_IN_TRAINER = (
-    "the module or its optimizer calls a collective in every step, which waits for the link; remove sync_dist=True, "
-    f"all_gather and the like from training. {_DIVIDED}"
+_IN_MODULE = (
+    "the module calls a collective in every step, which waits for the link; remove all_reduce, dist_sync_on_step=True "
+    "and the like from training"
+)
+_AT_LINE = (
+    "this line calls a collective in every step, which waits for the link; training is faster without sync_dist=True "
+    "or all_gather here, or with on_step=False"
 )
 
 
@@ -43,6 +50,7 @@ class UserCollectives:
         self._in_a_row = 0
         self._finding = ""
         """The warning that the present step would deserve."""
+        self._line: user_code.SourceLine | None = None
         self._is_ignored = False
 
     def _total(self) -> int:
@@ -76,12 +84,36 @@ class UserCollectives:
     def before_trainer_batch(self) -> None:
         """Forget the collectives between two batches, where a Trainer validates and saves."""
         self._count = self._total()
+        self._finding = ""
 
-    def after_trainer_step(self) -> None:
-        """End a step of a Trainer, in which the optimizer runs the module's code."""
-        if self._count_has_changed():
-            self._finding = _IN_TRAINER
+    @property
+    def _warns_next(self) -> bool:
+        """Whether one more step with a collective is warned of. Only that step pays for finding the line."""
+        return self._is_watching and self._in_a_row == IN_A_ROW - 1
+
+    def on_strategy_collective(self) -> None:
+        """Note the line that has asked the strategy for a collective."""
+        if self._warns_next and not self._finding:
+            self._finding = _AT_LINE
+            self._line = user_code.caller()
+
+    def after_forward(self, module: Any) -> None:
+        """Note the collectives of a module, before its optimizer adds any."""
+        if self._warns_next:
+            self._blame(_IN_MODULE, module.training_step)
+
+    def after_trainer_step(self, module: Any, optimizer: Any = None) -> None:
+        """End a step of a Trainer. Under manual optimization the module calls the optimizers, and none is given."""
+        if self._warns_next and optimizer is not None and user_code.definition(type(optimizer).step):
+            self._blame(_IN_OPTIMIZER, type(optimizer).step)
+        else:
+            self._blame(_IN_MODULE, module.training_step)
         self.after_step()
+
+    def _blame(self, finding: str, function: Any) -> None:
+        if self._count_has_changed() and not self._finding:
+            self._finding = finding
+            self._line = user_code.definition(function)
 
     def after_step(self) -> None:
         """Warn once if the last steps have all had a collective."""
@@ -93,4 +125,4 @@ class UserCollectives:
         self._in_a_row = self._in_a_row + 1 if finding else 0
         if self._is_watching and self._in_a_row >= IN_A_ROW:
             self._is_watching = False
-            rank_zero_warn(finding)
+            rank_zero_warn(finding, self._line)

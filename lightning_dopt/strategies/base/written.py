@@ -7,7 +7,6 @@ outer optimizers and error memories start again.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal
@@ -17,6 +16,7 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_dopt._utils import later as _later
+from lightning_dopt._utils import user_code
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.writes import Writes
 from lightning_dopt.lightning import rank_zero_info
@@ -184,9 +184,8 @@ class WrittenWeights(Writes):
     def _warn(self, step: int, obstacle: str, advice: str, written: list[float]) -> None:
         if written[0] and not self._told:
             self._told = True
-            warnings.warn(
-                f"step {step}: weights were written outside the optimizer, and {obstacle} mixes them with earlier ones; {advice}",
-                stacklevel=1,
+            user_code.warn(
+                f"step {step}: weights were written outside the optimizer, and {obstacle} mixes them with earlier ones; {advice}"
             )
 
 

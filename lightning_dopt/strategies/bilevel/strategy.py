@@ -65,6 +65,7 @@ class BilevelStrategy(ReplicaStrategy):
         cluster_environment: See ``DDPStrategy``.
         checkpoint_io: See ``DDPStrategy``.
         precision_plugin: See ``DDPStrategy``.
+        log_metrics: Whether loggers, callbacks and the progress bar get the metrics ``comm/*`` and ``consensus/*``.
 
     Raises:
         ValueError: a plan that does not have two levels or does not suit the number of ranks, when the strategy or the Trainer is
@@ -95,6 +96,7 @@ class BilevelStrategy(ReplicaStrategy):
         cluster_environment: ClusterEnvironment | None = None,
         checkpoint_io: CheckpointIO | None = None,
         precision_plugin: Precision | None = None,
+        log_metrics: bool = True,
     ) -> None:
         if not isinstance(plan, BilevelPlan):
             raise RefusalError(
@@ -117,6 +119,7 @@ class BilevelStrategy(ReplicaStrategy):
             cluster_environment=cluster_environment,
             checkpoint_io=checkpoint_io,
             precision_plugin=precision_plugin,
+            log_metrics=log_metrics,
         )
 
     # ------------------------------------------------------------------ start

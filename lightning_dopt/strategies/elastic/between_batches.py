@@ -13,6 +13,7 @@ from typing_extensions import override
 from lightning_dopt.engine.equal import same_but_for_rounding
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule
+from lightning_dopt.strategies.base import log_rows
 from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.weights import WeightSwap
 from lightning_dopt.strategies.elastic.runtime import ElasticEngine, ElasticRounds
@@ -111,6 +112,5 @@ class BetweenBatches(Callback):
         # This worker has missed steps, and the others have finished.
         if engine.step >= self.total and trainer.global_step < engine.step:
             trainer.should_stop = True
-        members = float(rounds.world.size)
-        pl_module.log("comm/workers", members, on_step=True, on_epoch=False)
-        pl_module.log("comm/lost_rounds", float(rounds.lost), on_step=True, on_epoch=False)
+        numbers = {"comm/workers": rounds.world.size, "comm/lost_rounds": rounds.lost}
+        log_rows.log(pl_module, numbers, on_step=True, on_epoch=False)

@@ -88,6 +88,7 @@ class ElasticStrategy(ReplicaStrategy):
         cluster_environment: See ``DDPStrategy``.
         checkpoint_io: See ``DDPStrategy``.
         precision_plugin: See ``DDPStrategy``.
+        log_metrics: Whether loggers, callbacks and the progress bar get the metrics ``comm/*`` and ``consensus/*``.
 
     Raises:
         ValueError: an option or a plan that cannot work, when the strategy or the Trainer is made.
@@ -120,6 +121,8 @@ class ElasticStrategy(ReplicaStrategy):
         cluster_environment: ClusterEnvironment | None = None,
         checkpoint_io: CheckpointIO | None = None,
         precision_plugin: Precision | None = None,
+        *,
+        log_metrics: bool = True,
     ) -> None:
         super().__init__(
             plan=plan if plan is not None else plans.diloco(),
@@ -134,6 +137,7 @@ class ElasticStrategy(ReplicaStrategy):
             cluster_environment=cluster_environment,
             checkpoint_io=checkpoint_io,
             precision_plugin=precision_plugin,
+            log_metrics=log_metrics,
         )
         name = type(self).__name__
         check_elastic(self.plan, name)

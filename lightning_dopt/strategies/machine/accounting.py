@@ -82,3 +82,16 @@ def metrics_of(site: Site) -> dict[str, float]:
         "comm/skipped_steps": site.skipped,
         "comm/received_bytes": site.client.traffic.received,
     }
+
+
+_COUNTS = (
+    "sites",
+    "late_rounds",
+    "missed_rounds",
+    "dropped_samples",
+    "skipped_steps",
+    "received_bytes",
+    f"bytes/{LABEL}",
+)
+BEFORE_FIRST_SYNC = {f"comm/{name}": 0.0 for name in _COUNTS}
+"""These let the columns of a log begin in its first row."""

@@ -18,6 +18,7 @@ from lightning_dopt_command.store.stores import check_url
 
 _FOR_THE_MACHINE = frozenset(
     {
+        "log_metrics",
         "offload",
         "timeout",
         "process_group_backend",

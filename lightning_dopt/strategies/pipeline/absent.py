@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import sys
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import FrameType
@@ -14,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
+from lightning_dopt._utils import user_code
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.base.whole import WAY, tensors_of
 
@@ -111,10 +111,9 @@ def _check_reader_of_gradient(name: str, frame: FrameType | None) -> None:
             "the norm over all stages"
         )
     if "on_after_backward" in callers or "on_before_optimizer_step" in callers:
-        warnings.warn(
+        user_code.warn(
             "PipelineStrategy: a hook reads gradients, but those of stages on other ranks are None here; a norm of the others is "
-            "that of this rank's stages only",
-            stacklevel=3,
+            "that of this rank's stages only"
         )
 
 

@@ -97,6 +97,7 @@ class PipelineStrategy(PipelineEvaluation):
         cluster_environment: See ``DDPStrategy``.
         checkpoint_io: See ``DDPStrategy``.
         precision_plugin: See ``DDPStrategy``.
+        log_metrics: Whether loggers, callbacks and the progress bar get the metrics ``comm/*`` and ``consensus/*``.
         check_loss: Refuse in the first step a loss that is no weighted sum of the losses of micro-batches, such as a
             contrastive one. ``False`` trains on those of the micro-batches.
         evaluation_link: Compresses activations in validation, test and prediction, such as ``Direct(Int8())``; ``None`` sends
@@ -138,6 +139,7 @@ class PipelineStrategy(PipelineEvaluation):
         *,
         check_loss: bool = True,
         evaluation_link: Link | None = None,
+        log_metrics: bool = True,
     ) -> None:
         self.split = split
         self.schedule: Schedule = schedule
@@ -161,6 +163,7 @@ class PipelineStrategy(PipelineEvaluation):
             cluster_environment=cluster_environment,
             checkpoint_io=checkpoint_io,
             precision_plugin=precision_plugin,
+            log_metrics=log_metrics,
             process_group_backend=process_group_backend,
             timeout=timeout,
             start_method=start_method,
@@ -380,7 +383,7 @@ class PipelineStrategy(PipelineEvaluation):
         self.steps += 1
         idle = self.staged.idle if self.staged is not None else None
         shares = {"pipeline/idle": idle} if idle is not None else {}
-        log_ledger(self.lightning_module, self.pipeline.ledger, self.steps, quiet=shares)
+        log_ledger(self.lightning_module, self.pipeline.ledger, self.steps, shares)
         return out
 
     # ------------------------------------------------------------------ end

@@ -28,6 +28,8 @@ def within_replicas(strategy: ReplicaStrategy) -> BatchNormGroup | None:
     is_one_model = keeps_replicas_equal(strategy.plan.between_replicas()) and not strategy.may_miss_ranks
     if is_one_model and (strategy.machines.count == 1 or strategy._joins_hosted_runs):
         size = strategy.world_size
+    if size == strategy.world_size and not strategy._joins_hosted_runs:
+        return None  # as under DDP
     effect = f"is synchronized among the {size} devices of each replica"
     if size == 1:
         effect = "is not synchronized, since each device is a replica of its own"

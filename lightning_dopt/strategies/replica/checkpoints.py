@@ -359,7 +359,7 @@ class ReplicaCheckpoints:
                 "start from the consensus model with rank 0's optimizer state, the plan's state starts again"
             )
             return mean
-        self._restored_from = replica_files.file(path, tag, strategy.global_rank, size)
+        self._restored_from = replica_files.folder(path, tag)
         with replica_files.same_format(self._restored_from, pointer):
             own = own_checkpoint.pop(replica_files.KEY)
             reason = ""

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Literal, Protocol
 
 from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.strategies.base import log_rows
 from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.driver import PlanDriver
-from lightning_dopt.strategies.base.meter import exact
 from lightning_dopt.strategies.replica.agreement import Agreement
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
 from lightning_dopt.strategies.replica.places import Place
@@ -57,10 +57,10 @@ class Evaluation:
         """Log the distance between replicas when validation began, and the bytes sent until then. Collective."""
         module = self._driver.module
         ledger = self._replica.ledger
+        log_rows.note(module, self._driver.meter.numbers(self._driver.engine))
         if self._consensus.distance is not None:
-            module.log("consensus/distance", exact(self._consensus.distance), sync_dist=True)
-        module.log("comm/bytes", exact(ledger.bytes), sync_dist=True)
-        module.log("comm/total_bytes", exact(ledger.total), sync_dist=True)
+            log_rows.log(module, {"consensus/distance": self._consensus.distance}, sync_dist=True)
+        log_rows.log(module, {"comm/bytes": ledger.bytes, "comm/total_bytes": ledger.total}, sync_dist=True)
 
     def end_validation(self) -> None:
         """Swap the replica's own weights back in, unless a callback has written others."""

@@ -116,6 +116,7 @@ class ReplicaStrategy(Collectives):
         cluster_environment: See ``DDPStrategy``.
         checkpoint_io: See ``DDPStrategy``.
         precision_plugin: See ``DDPStrategy``.
+        log_metrics: Whether loggers, callbacks and the progress bar get the metrics ``comm/*`` and ``consensus/*``.
         state_dtype: ``"bfloat16"`` halves outer momentum and residuals; see :class:`~lightning_dopt.Plan`. ``None``: as the plan.
         shard_outer: Divide the state of outer optimizers among the ranks of a site; see there. ``None``: as the plan.
         last_round: End with a compressed round instead of a mean in float32; see there. ``None``: as the plan.
@@ -192,6 +193,7 @@ class ReplicaStrategy(Collectives):
         cluster_environment: ClusterEnvironment | None = None,
         checkpoint_io: CheckpointIO | None = None,
         precision_plugin: Precision | None = None,
+        log_metrics: bool = True,
         state_dtype: StateDtype | None = None,
         shard_outer: bool | None = None,
         last_round: bool | None = None,
@@ -230,6 +232,7 @@ class ReplicaStrategy(Collectives):
             cluster_environment=cluster_environment,
             checkpoint_io=checkpoint_io,
             precision_plugin=precision_plugin,
+            log_metrics=log_metrics,
             process_group_backend=process_group_backend,
             timeout=timeout,
             start_method=start_method,
@@ -536,14 +539,16 @@ class ReplicaStrategy(Collectives):
         self._manual.begin_batch()
         output = super().training_step(*args, **kwargs)
         self._manual.end_batch()
-        self._user_collectives.after_trainer_step()
+        self._user_collectives.after_trainer_step(self.driver.module)
         return output
 
     @override
     def pre_backward(self, closure_loss: torch.Tensor) -> None:
-        """Under manual optimization, look at what the module has done to its gradients."""
+        """Look at what the module has done: to its gradients under manual optimization, and otherwise in collectives."""
         if self._manual is not None:
             self._manual.before_backward()
+        elif self.driver is not None:
+            self._user_collectives.after_forward(self.driver.module)
 
     @override
     @contextmanager
@@ -581,7 +586,7 @@ class ReplicaStrategy(Collectives):
         out = super().optimizer_step(optimizer, driver.wrap(closure, optimizer), model, **kwargs)
         driver.writes.stepped()
         if driver.is_clock(optimizer):
-            self._user_collectives.after_trainer_step()
+            self._user_collectives.after_trainer_step(driver.module, optimizer)
             self._sync_parameters(driver)
         return out
 
@@ -596,7 +601,7 @@ class ReplicaStrategy(Collectives):
         finally:
             self._in_local_step = False
         driver.writes.stepped()
-        self._user_collectives.after_trainer_step()
+        self._user_collectives.after_trainer_step(driver.module, optimizer)
         driver.engine.count()
         if driver.speeds is not None:
             driver.speeds.stepped()
@@ -620,6 +625,11 @@ class ReplicaStrategy(Collectives):
             self._manual.after_backward()
         elif self.driver is not None:
             self.driver.after_backward()
+
+    @override
+    def _on_collective(self) -> None:
+        if self.consensus is not None and self.fitting:
+            self._user_collectives.on_strategy_collective()
 
     def _measure(self, driver: PlanDriver) -> None:
         assert self.consensus is not None

@@ -106,6 +106,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         cluster_environment: See ``DDPStrategy``.
         checkpoint_io: See ``DDPStrategy``. It writes the ranks' own files, and the main one if that is a single file.
         precision_plugin: See ``DDPStrategy``.
+        log_metrics: Whether loggers, callbacks and the progress bar get the metrics ``comm/*`` and ``consensus/*``.
 
     Raises:
         ValueError: an argument that cannot work, when the strategy or the Trainer is made.
@@ -138,6 +139,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         cluster_environment: ClusterEnvironment | None = None,
         checkpoint_io: CheckpointIO | None = None,
         precision_plugin: Precision | None = None,
+        log_metrics: bool = True,
     ) -> None:
         name = type(self).__name__
         check_choice(name, "after_forward", after_forward, ("free", "node", "keep", "auto"))
@@ -178,6 +180,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             raise RefusalError(f"{name}(hops=2, gradients=None): two hops need compressed gradients; set a compressor")
         super().__init__(
             save_distributed_checkpoint=save_distributed_checkpoint,
+            log_metrics=log_metrics,
             process_group_backend=process_group_backend,
             timeout=timeout,
         )

@@ -9,8 +9,9 @@ from typing_extensions import override
 
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info
 from lightning_dopt.lightning._private import unwrap_optimizer
+from lightning_dopt.strategies.base import log_rows
 from lightning_dopt.strategies.base.losses import validation_loss
-from lightning_dopt.strategies.base.meter import exact
+from lightning_dopt.strategies.machine.accounting import BEFORE_FIRST_SYNC
 from lightning_dopt.strategies.machine.batches import count_of, length_of
 from lightning_dopt.strategies.machine.features.metrics import MetricSharing
 from lightning_dopt.strategies.machine.features.reporter import StatusReports, add_validation
@@ -80,12 +81,13 @@ class RoundsCallback(Callback):
         self.loop.after_batch()
         if self.rounds.after_step(ends=self.loop.in_last_batch):
             self._log_changes(pl_module)
+        elif not self.rounds.numbers:
+            log_rows.note(pl_module, BEFORE_FIRST_SYNC)
 
     def _log_changes(self, module: LightningModule) -> None:
         """Log only the counts that have changed, since a GPU idles meanwhile. Lightning keeps the others until the epoch ends."""
-        for name, number in self.rounds.numbers.items():
-            if self._logged.get(name) != number:
-                module.log(name, exact(number), on_epoch=False, batch_size=1)
+        changed = {name: number for name, number in self.rounds.numbers.items() if self._logged.get(name) != number}
+        log_rows.log(module, changed, on_epoch=False)
         self._logged = self.rounds.numbers
 
     @override

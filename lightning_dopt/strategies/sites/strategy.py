@@ -140,6 +140,7 @@ class AtSite(BaseStrategy):
         cluster_environment: ClusterEnvironment | None = None,
         checkpoint_io: CheckpointIO | None = None,
         precision_plugin: Precision | None = None,
+        log_metrics: bool = True,
     ) -> None:
         self.url = store_url(OWNER, url)
         if plan is None:
@@ -189,7 +190,9 @@ class AtSite(BaseStrategy):
         }
         options = {option: value for option, value in of_lightning.items() if value is not None}
         options |= self._inner_options(dict(sharding or {}), start_method)
-        super().__init__(timeout=timeout, process_group_backend=process_group_backend, **options)
+        super().__init__(
+            timeout=timeout, process_group_backend=process_group_backend, log_metrics=log_metrics, **options
+        )
         self._checkpoints.resume = self._resume = SiteResume()
         _private.let_scale_batch_size(SiteStrategy)
         _private.let_take_mps(SiteStrategy)
@@ -531,6 +534,7 @@ class SiteStrategy(AtSite, ReplicaStrategy):
         cluster_environment: See ``DDPStrategy``.
         checkpoint_io: See ``DDPStrategy``.
         precision_plugin: See ``DDPStrategy``.
+        log_metrics: Whether loggers, callbacks and the progress bar get the metrics ``comm/*`` and ``consensus/*``.
 
     Raises:
         ValueError: an option or a plan that cannot work; before training, a run with another secret, plan or model.

@@ -79,6 +79,7 @@ class ZerothOrderStrategy(HasUpdates):
         cluster_environment: See ``DDPStrategy``.
         checkpoint_io: See ``DDPStrategy``.
         precision_plugin: See ``DDPStrategy``.
+        log_metrics: Whether loggers, callbacks and the progress bar get the metrics ``comm/*`` and ``consensus/*``.
 
     Raises:
         ValueError: an argument that cannot work, when the strategy or the Trainer is made; a module or an optimizer that needs
@@ -107,6 +108,8 @@ class ZerothOrderStrategy(HasUpdates):
         cluster_environment: ClusterEnvironment | None = None,
         checkpoint_io: CheckpointIO | None = None,
         precision_plugin: Precision | None = None,
+        *,
+        log_metrics: bool = True,
     ) -> None:
         name = type(self).__name__
         if not isinstance(match, str) or not match:
@@ -126,6 +129,7 @@ class ZerothOrderStrategy(HasUpdates):
             cluster_environment=cluster_environment,
             checkpoint_io=checkpoint_io,
             precision_plugin=precision_plugin,
+            log_metrics=log_metrics,
             process_group_backend=process_group_backend,
             timeout=timeout,
             start_method=start_method,

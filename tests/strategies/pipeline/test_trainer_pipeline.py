@@ -611,7 +611,7 @@ def test_sigterm_leaves_a_whole_checkpoint(tmp_path: Path) -> None:
     saved = torch.load(next(tmp_path.glob("*.ckpt")), weights_only=False)
     assert 4 <= saved["global_step"] <= 6
     assert not any(value.isnan().any() for value in saved["state_dict"].values())
-    assert len(list(tmp_path.glob("*.replicas/*/*.ckpt"))) == 2
+    assert len(list(tmp_path.glob("*.replicas/*/*.replica"))) == 2
 
 
 # ---------------------------------------------------------------------- replicas in stages

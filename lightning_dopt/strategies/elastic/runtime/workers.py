@@ -127,7 +127,7 @@ class Workers:
             if status is None:
                 continue
             del self.processes[number]
-            if status == 0:
+            if status in (0, 128 + signal.SIGTERM):  # after Lightning 2.6, a worker that leaves has the latter
                 self.finished.add(number)
             elif self.finished and not self.processes:
                 self.log(f"worker {number} ended {_how(status)} after all others had finished")
