@@ -9,6 +9,8 @@ import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import torch.distributed as dist
+
 _FRAMEWORKS = {
     "lightning",
     "lightning_dopt",
@@ -54,3 +56,9 @@ def warn(message: str, line: SourceLine | None = None) -> None:
     """Warn once at a line, by default that of :func:`caller`. Filters know the warning by ``module="lightning_dopt"``."""
     file, number = line or caller() or SourceLine("lightning_dopt", 0)
     warnings.warn_explicit(message, UserWarning, file, number, "lightning_dopt", _WARNED)
+
+
+def warn_on_first_rank(message: str) -> None:
+    """Warn of something that all ranks find alike."""
+    if not dist.is_initialized() or dist.get_rank() == 0:
+        warn(message)

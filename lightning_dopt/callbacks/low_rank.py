@@ -36,6 +36,7 @@ from lightning_dopt.lowrank.method import Method
 from lightning_dopt.lowrank.ranks import Rank
 from lightning_dopt.lowrank.registry import as_data
 from lightning_dopt.lowrank.successors import Successors
+from lightning_dopt.strategies.base import BaseStrategy, log_rows
 from lightning_dopt.strategies.base.whole import WholeModel
 from lightning_dopt.strategies.link import link_of, require_fixed_ranks
 from lightning_dopt.strategies.lockstep import check_lockstep
@@ -186,6 +187,10 @@ class LowRank(Callback):
             if not merged.unmerge(module):
                 delattr(module, _MARK)
         before = getattr(module, _MARK, None)
+        if before is None and stage != "fit" and path is None and self._merges and self.init == "random":
+            # It may have loaded a merged checkpoint, and new factors would discard those weights.
+            self._conversions = []
+            return
         if before is None:
             self._convert_dense(trainer, module, stage, path)
         elif not self._has_options(before):
@@ -264,6 +269,8 @@ class LowRank(Callback):
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Merge the factors. A process that waits for its workers does so itself, once it has their factors."""
         LostWrites.active = None
+        if self._merges and not low_rank_checks.has_shards(trainer):
+            low_rank_files.merge_kept(trainer)
         if not _private.is_started_by_fork_or_spawn(trainer):
             self._merge(trainer, pl_module)
 
@@ -342,7 +349,7 @@ class LowRank(Callback):
             betas = [coefficient(_whole(layer.beta.detach()), layer.epsilon).abs() for layer in layers]
             if betas and not low_rank_checks.has_flat_shards(trainer):
                 least, most = torch.cat(betas).aminmax()
-                pl_module.log_dict({"lowrank/min_beta": least, "lowrank/max_beta": most})
+                _log(pl_module, {"lowrank/min_beta": least, "lowrank/max_beta": most})
 
     def state_dict(self) -> dict[str, Any]:
         """The options as plain data, with which ``load`` converts a module."""
@@ -419,6 +426,14 @@ class LowRank(Callback):
         LowRank.restore(module, checkpoint)
         module.load_state_dict(checkpoint["state_dict"])
         return module
+
+
+def _log(module: LightningModule, values: dict[str, torch.Tensor]) -> None:
+    if isinstance(module.trainer.strategy, BaseStrategy):
+        log_rows.log(module, values)
+        return
+    for name, value in values.items():
+        log_rows.log_as_lightning(module, name, value)
 
 
 def _extend_lightning() -> None:

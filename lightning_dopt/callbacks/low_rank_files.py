@@ -5,6 +5,7 @@ Those are not called with ``save_weights_only``, a later one may replace the wei
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -14,8 +15,11 @@ import torch
 
 from lightning_dopt._utils.patch import patch
 from lightning_dopt.callbacks.low_rank_checks import has_shards
+from lightning_dopt.checkpoints import whole_files
 from lightning_dopt.checkpoints.format import EXPORT_KEY
+from lightning_dopt.checkpoints.rank_store import warns_on_error
 from lightning_dopt.comm import plain
+from lightning_dopt.lightning import ModelCheckpoint
 from lightning_dopt.lowrank import in_checkpoints, merged, notes
 from lightning_dopt.lowrank.convert import Conversion
 from lightning_dopt.lowrank.matrices import joined
@@ -37,6 +41,38 @@ def adapt_to_merged(trainer: Any) -> None:
     """Let a Trainer save a module that was merged after its fit."""
     if getattr(trainer.save_checkpoint, "func", None) is not _save_merged:
         patch(trainer, save_checkpoint=partial(_save_merged, trainer, trainer.save_checkpoint))
+
+
+def merge_kept(trainer: Any) -> None:
+    """Give the best and the last checkpoint dense weights, since libraries load one of them after the fit. Collective."""
+    savers = [saver for saver in trainer.callbacks if isinstance(saver, ModelCheckpoint)]
+    io = trainer.strategy.checkpoint_io
+    if not savers or not whole_files.keeps_everything(io):
+        return
+    whole_files.finish(io)
+    if trainer.local_rank == 0 and merged.is_whole(trainer.lightning_module):
+        for file in {file for saver in savers for file in _own_files(saver, trainer.node_rank)}:
+            with warns_on_error(f"{file} cannot get dense weights"):
+                _merge_file(trainer.lightning_module, file)
+    trainer.strategy.barrier()
+
+
+def _own_files(saver: ModelCheckpoint, node: int) -> list[Path]:
+    if saver.dirpath is None or not whole_files.is_local(saver.dirpath):
+        return []
+    # Nodes may share a disk, and a resumed run may name the best checkpoint of another folder.
+    folder = Path(saver.dirpath, f"machine{node}" if node else "").resolve()
+    files = [Path(path).resolve() for path in (saver.best_model_path, saver.last_model_path) if path]
+    return [file for file in files if file.is_file() and folder in file.parents]
+
+
+def _merge_file(module: Any, file: Path) -> None:
+    before = file.stat()
+    checkpoint = torch.load(file, map_location="cpu", weights_only=False)  # this run has written it
+    if merged.merge_saved(module, checkpoint):
+        whole_files.WholeFiles().save_checkpoint(checkpoint, file)
+        # A resume chooses among checkpoints by their times.
+        os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
 def _save_merged(trainer: Any, save: Callable[..., None], *args: Any, **options: Any) -> None:

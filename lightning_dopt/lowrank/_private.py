@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any
 
@@ -46,3 +47,19 @@ def without_workers(loader: DataLoader[Any]) -> DataLoader[Any]:
 def after_backward(call: Callable[[], None]) -> None:
     """From a hook of the backward pass, call a function when that pass has ended."""
     torch.autograd.Variable._execution_engine.queue_callback(call)
+
+
+def with_tensors(module: nn.Module, state: dict[str, Any], prefix: str = "") -> nn.Module:
+    """Return a copy of the tree of modules with the tensors of a state dict. A deep copy fails for many a user's attribute."""
+    twin = object.__new__(type(module))
+    for name, value in vars(module).items():
+        vars(twin)[name] = copy.copy(value) if type(value) in (dict, OrderedDict, list, set) else value
+    for name in module._parameters:
+        if prefix + name in state:
+            twin._parameters[name] = nn.Parameter(state[prefix + name], requires_grad=False)
+    for name, buffer in module._buffers.items():
+        twin._buffers[name] = state.get(prefix + name, buffer)
+    for name, child in module._modules.items():
+        if child is not None and not isinstance(child, torch.jit.ScriptModule):
+            twin._modules[name] = with_tensors(child, state, f"{prefix}{name}.")
+    return twin

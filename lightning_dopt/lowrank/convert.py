@@ -239,7 +239,7 @@ def _follow_earlier_weights(
         targets = list(dict.fromkeys(name.partition(".")[2] or name for each in earlier for name in each["layers"]))
         make_dense(model)
         convert_as(model, earlier)
-        user_code.warn(
+        user_code.warn_on_first_rank(
             f"these weights are from a release that converted other layers, and the model now has those, {targets}; an "
             "optimizer that exists already lacks them, so create it after loading"
         )

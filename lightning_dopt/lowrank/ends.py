@@ -29,7 +29,9 @@ def ends(model: nn.Module, found: Sequence[Stack]) -> set[str]:
             inside = list(block.values())
             if layouts.count(layout(block)) == 1:
                 spared |= of_model & {each.path for each in inside}
-            if is_list and len(inside) > 1:
+            # The bare layers of a list count as one block, but are no network of their own.
+            are_bare = inside[0].path.rpartition(".")[0] == stack.path
+            if is_list and len(inside) > 1 and not are_bare:
                 spared.update(_ends_of_member(inside, is_alone=len(blocks) == 1))
             else:
                 spared.update(_loose_ends(inside, everywhere))

@@ -10,12 +10,13 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.lowrank import _private
 from lightning_dopt.lowrank.convert import conversions, convert_as
 from lightning_dopt.lowrank.merging import make_dense
+from lightning_dopt.lowrank.notes import without_advice
 
 KEY = "lightning_dopt.low_rank_factors"
 """The entry with the factors in the checkpoint of a merged model."""
@@ -110,14 +111,38 @@ def merge_checkpoint(model: nn.Module, checkpoint: dict[str, Any]) -> bool:
     """Within :func:`saving`, give a checkpoint dense weights, with the factors beside them. Return whether it has got those."""
     if _SAVED not in vars(model):
         return False
-    names, products = vars(model)[_SAVED]
+    _replace_factors(checkpoint, *vars(model)[_SAVED])
+    return True
+
+
+def merge_saved(model: nn.Module, checkpoint: dict[str, Any]) -> bool:
+    """Do the same for an earlier checkpoint of a converted model. Return ``False`` if that lacks some of the model's weights."""
+    state = checkpoint.get("state_dict", {})
+    layers = _private.with_tensors(model, state)
+    before = _names_and_tensors(layers)
+    if not model.state_dict().keys() <= state.keys() or not make_dense(layers):
+        return False
+    after = _names_and_tensors(layers)
+    factors = [name for name in before if name not in after]
+    if not all(name in state for name in factors if isinstance(before[name], nn.Parameter)):
+        return False  # the module renames its weights
+    for name in state.keys() - without_advice(state).keys():
+        del state[name]
+    _replace_factors(checkpoint, factors, {name: after[name].detach() for name in after if name not in before})
+    return True
+
+
+def _names_and_tensors(model: nn.Module) -> dict[str, Tensor]:
+    return dict([*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)])
+
+
+def _replace_factors(checkpoint: dict[str, Any], names: list[str], products: dict[str, Tensor]) -> None:
     state = checkpoint["state_dict"]
     checkpoint[KEY] = {
         "factors": {name: state.pop(name) for name in names if name in state},
         "products": list(products),
     }
     state.update(products)
-    return True
 
 
 def unmerge_checkpoint(checkpoint: Mapping[str, Any]) -> None:

@@ -20,7 +20,7 @@ _NOTE = "NOTE: these layers have low rank;"
 ADVICE = (
     f"{_NOTE} load them with lightning_dopt.callbacks.LowRank.load(YourModule, path), or with a Trainer that has the callback "
     "of the fit. In a command, repeat --trainer.callbacks+=lightning_dopt.callbacks.LowRank and its options. For ordinary "
-    "weights, train with LowRank(method='diagonal') or LowRank(method='factored', merge=True), and save after the fit"
+    "weights, train with LowRank(method='diagonal') or LowRank(method='factored', merge=True), and take the last checkpoint"
 )
 """An empty entry of a checkpoint's weights, below a converted stack. A dense model prints it as an unexpected key."""
 

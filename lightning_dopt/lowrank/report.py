@@ -31,7 +31,7 @@ def warn_if_trained(dropped: Sequence[Matrix]) -> None:
     readable = [matrix for matrix in dropped if not matrix.weight.is_meta and min(matrix.shape) >= 16]
     sample = readable[:: max(1, len(readable) // _SAMPLE)]
     if 2 * sum(leading_share(matrix) > TRAINED for matrix in sample) > len(sample):
-        user_code.warn(
+        user_code.warn_on_first_rank(
             "LowRank: the weights look pretrained, and this conversion discards them; keep them with method='lora', or "
             "approximate them with method='factored', init='svd'"
         )
@@ -39,7 +39,7 @@ def warn_if_trained(dropped: Sequence[Matrix]) -> None:
 
 def warn_that_nothing_is_saved() -> None:
     """Warn of a conversion without any low-rank layer."""
-    user_code.warn(
+    user_code.warn_on_first_rank(
         "LowRank: nothing is saved, since no layer between the first and the last would become smaller; lower the rank or "
         "the budget, or name layers with targets="
     )
@@ -55,7 +55,7 @@ def relative_error(approximation: Tensor, weight: Tensor) -> float:
 def warn_if_far(errors: Sequence[float], advice: str) -> None:
     """Warn if the plain SVD has changed the weights much."""
     if errors and (mean := sum(errors) / len(errors)) > FAR:
-        user_code.warn(
+        user_code.warn_on_first_rank(
             f"LowRank: the SVD changes the weights by {mean:.0%} of their norm, which can ruin a pretrained model; {advice}"
         )
 

@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.testing import assert_close
 
 from lightning_dopt import lowrank
@@ -60,8 +61,11 @@ def test_hosted_machines_keep_what_the_model_knows(tmp_path):
 def with_a_diagonal(machine):
     torch.manual_seed(machine.number)
     module = Regressor(Net, adam)
-    made = machine.trainer([LowRank(3, "diagonal")], max_steps=24)
-    made.fit(module, regression(64))
+    saver = ModelCheckpoint("saved", monitor="val_loss")
+    made = machine.trainer([LowRank(3, "diagonal"), saver], max_steps=24, enable_checkpointing=True)
+    made.fit(module, regression(64), regression(8))
+    best = Regressor.load_from_checkpoint(saver.best_model_path, net=Net)
+    assert_close(best.net(X), LowRank.load(Regressor(Net), saver.best_model_path).net(X))
     made.save_checkpoint("after.ckpt")
     return Regressor.load_from_checkpoint("after.ckpt", net=Net).net(X).detach()
 

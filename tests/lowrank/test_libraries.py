@@ -100,6 +100,40 @@ def test_checkpoints_of_the_fit_load_afterwards_and_all_export():
     assert not torch.allclose(module.net(X), last)
 
 
+@pytest.mark.parametrize(
+    ("strategy", "method"), [("ddp", "diagonal"), ("slow_link", "diagonal"), ("ddp", "grass"), ("ddp", "sltrain")]
+)
+def test_a_library_loads_the_best_checkpoint_after_the_fit_and_it_still_resumes(strategy, method):
+    def job(rank):
+        best, ends = [], []
+        for merge in (False, True):
+            module = Regressor(Net, adam)
+            saver = ModelCheckpoint(str(merge), every_n_train_steps=3, save_last="link")
+            made = fit(module, LowRank(3, method, merge=merge), saver, strategy=strategy, devices=2)
+            path = saver.best_model_path
+            best.append(LowRank.load(Regressor(Net), path).net(X))
+            again = Regressor(Net, adam, seed=5)
+            fit(again, LowRank(3, method, merge=merge), strategy=strategy, devices=2, path=path, steps=8)
+            ends.append(again.net(X))
+        assert_close(*best)
+        assert_close(*ends)
+        assert not torch.allclose(module.net(X), best[0])
+        module.load_state_dict(torch.load(path)["state_dict"])
+        assert_close(module.net(X), best[0])
+        loaded = Regressor.load_from_checkpoint(saver.last_model_path, net=Net)
+        made.validate(loaded, regression(), verbose=False)
+        assert_close(loaded.net(X), best[0])
+
+    on_ranks(job, timeout=180)
+
+
+def test_a_list_of_bare_layers_keeps_only_its_first_and_last():
+    widths = [(28, 256), (256, 128), (128, 32), (32, 1)]
+    model = nn.ModuleDict({"layers": nn.ModuleList(nn.Linear(*each) for each in widths)})
+    lowrank.convert(model, method="diagonal", rank=0.25)
+    assert [type(layer) is nn.Linear for layer in model.layers] == [True, False, False, True]
+
+
 def test_factors_do_not_override_matrices_that_were_changed():
     module = Regressor(Net, adam)
     made = fit(module, LowRank(3, "diagonal"))

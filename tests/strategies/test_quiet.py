@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader
 
 import lightning_dopt as dopt
 from tests.loops.jobs import said
+from tests.support.hosted_scripts import hosted
 from tests.support.trainer_tools import Regressor, adam, on_ranks, regression, trainer
 
 pytestmark = pytest.mark.slow
@@ -91,6 +92,31 @@ def test_our_numbers_have_rows_if_the_module_logs_nothing():
     assert [step for step, _ in rows] == [*range(1, 16, 2), 16]
     assert [row["comm/bytes"] for _, row in rows[:-1]] == [4 * 49 * steps for steps in range(2, 17, 2)]
     assert rows[-1][1]["comm/total_bytes"] == total
+
+
+def test_a_hosted_machine_keeps_the_columns_equally_long(tmp_path):
+    def script(machine):
+        made = machine.trainer([], max_epochs=6, logger=Rows())
+        made.fit(Logs(on_step=False, on_epoch=True), regression(16), regression(8))
+        return dict(Counter(name for _, row in made.logger.rows for name in row if name != "epoch"))
+
+    for run in hosted(script, tmp_path):
+        assert {"comm/sites", "comm/bytes", "loss"} <= run.result.keys()
+        assert len(set(run.result.values())) == 1, run.result
+
+
+def test_our_numbers_pass_by_a_modules_own_log():
+    class Renames(Regressor):
+        def log(self, name, value, sync_dist):
+            super().log(f"mine/{name}", value, sync_dist=sync_dist)
+
+    def job(rank):
+        made = trainer("gossip", max_epochs=1, logger=Rows())
+        made.fit(Renames(), regression(), regression(8))
+        return made.logger.rows
+
+    ((_, row),) = on_ranks(job)[0]
+    assert {"mine/val_loss", "comm/bytes"} <= row.keys()
 
 
 def test_one_option_turns_our_numbers_off():

@@ -123,12 +123,17 @@ def note(module: LightningModule, numbers: Mapping[str, float]) -> None:
         rows.latest |= {name: exact(number) for name, number in numbers.items()}
 
 
-def log(module: LightningModule, numbers: Mapping[str, float], **options: Any) -> None:
+def log(module: LightningModule, numbers: Mapping[str, float | Tensor], **options: Any) -> None:
     """Keep them likewise, and give them to callbacks, with options of ``self.log``."""
     if (rows := rows_of(module)) is not None:
         for name, number in numbers.items():
-            rows.latest[name] = exact(number)
-            module.log(name, rows.latest[name], batch_size=1, **options)
+            rows.latest[name] = number if isinstance(number, Tensor) else exact(number)
+            log_as_lightning(module, name, rows.latest[name], **options)
+
+
+def log_as_lightning(module: LightningModule, name: str, value: Any, **options: Any) -> None:
+    """Call Lightning's own ``log``. A library's override may take other options, rename the metric, or add a collective."""
+    LightningModule.log(module, name, value, batch_size=1, **options)
 
 
 def rows_of(module: LightningModule) -> LogRows | None:

@@ -125,7 +125,9 @@ def log_ledger(
         details = {name: numbers.pop(name) for name in list(numbers) if name.startswith(_DETAILS)}
         log_rows.note(module, details)
     log_rows.log(module, numbers, on_step=True, on_epoch=False)
-    module.log("comm/MB", ledger.bytes / 1e6, prog_bar=True, logger=False, on_step=True, on_epoch=False, batch_size=1)
+    log_rows.log_as_lightning(
+        module, "comm/MB", ledger.bytes / 1e6, prog_bar=True, logger=False, on_step=True, on_epoch=False
+    )
 
 
 def _of_ledger(ledger: Ledger, steps: int) -> dict[str, float]:

@@ -18,6 +18,8 @@ from lightning_dopt_command.store.host.objects import OBJECTS
 
 SNAPSHOT_BYTES, WORKING_BYTES = 8, 50
 """For each trained weight: a snapshot; and the newest ones with the changes since and the model of a returning machine."""
+MACHINE_BYTES = 12
+"""Likewise for each machine beyond two: its changes, and its model, which all bring back at once after an outage of the host."""
 SMALL_FILES = 10e6
 """Bytes of the newest records, offers and readings."""
 DISK_SHARE = 0.25
@@ -93,10 +95,13 @@ def disk_line(model: Mapping[str, Any], budget: int, free: int) -> str:
     weights = sum(count for count, _, _ in model["pieces"])
     models = min(kept.MOST * SNAPSHOT_BYTES * weights, budget)
     needed = WORKING_BYTES * weights + SMALL_FILES + models
-    line = f"the run needs up to {_rounded(needed)} of disk, {_rounded(models)} of it for earlier models (--keep_gb)"
+    line = (
+        f"with two machines the run needs up to {_rounded(needed)} of disk, {_rounded(models)} of it for earlier models "
+        f"(--keep_gb), and up to {_rounded(MACHINE_BYTES * weights)} for each further machine"
+    )
     keeps_none = 0 < budget < SNAPSHOT_BYTES * weights
     if keeps_none:
-        line += f"; one may take {_rounded(SNAPSHOT_BYTES * weights)}, so raise that to keep any"
+        line += f"; an earlier model may take {_rounded(SNAPSHOT_BYTES * weights)}, so raise --keep_gb to keep any"
     if needed > free:
         line += f"; only {_rounded(free)} are free, so make room, or use a --dir on a larger disk"
     return line if keeps_none or needed > min(NOTABLE, free) else ""

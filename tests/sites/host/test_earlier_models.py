@@ -223,4 +223,5 @@ def test_the_host_states_its_disk_and_its_traffic(folder):
         assert needs.daily_traffic(model, status.Summary(**large), host) == (4, expected)
     line = needs.disk_line({"pieces": [[10**9, 0, 0]]}, budget=20e9, free=60e9)
     assert "up to 70 GB of disk, 20 GB of it for earlier models" in line
+    assert "12 GB for each further machine" in line
     assert "only 60 GB are free" in line
