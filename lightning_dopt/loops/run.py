@@ -446,7 +446,7 @@ class Run(RunState):
         if self._gain is None or self.at_site or self.world_size == 1:
             return
         if line := self._gain.line(self.step, self.gather, self.engine, self.loop.module):
-            rank_zero_info(line)
+            rank_zero_info(line + self.consensus.remark)
 
     def _disconnect(self) -> None:
         self.close()

@@ -472,9 +472,14 @@ def test_statistics_that_a_hook_moves_after_the_last_round_are_equal_too(tmp_pat
 
 
 def test_loggers_get_the_counts_of_rounds_in_every_epoch_and_after_validations(tmp_path):
+    class LogsSteps(Model):
+        def training_step(self, *args):
+            self.log("one", 1.0)
+            return super().training_step(*args)
+
     def script(machine):
         logger = CSVLogger("logs")
-        fit(machine, max_epochs=3, val_check_interval=0.5, logger=logger, log_every_n_steps=2)
+        fit(machine, model=LogsSteps, max_epochs=3, val_check_interval=0.5, logger=logger, log_every_n_steps=2)
         with open(f"{logger.log_dir}/metrics.csv") as file:
             return {int(row["step"]): row["comm/sites"] for row in csv.DictReader(file) if row["comm/received_bytes"]}
 

@@ -77,7 +77,7 @@ def test_behind_a_slow_link_only_the_end_sends_the_model_and_in_three_bits(tmp_p
     assert torch.equal(slow["final"], slow["validated"])
     exact = (slow["own"] + other["own"]) / 2
     assert (slow["final"] - exact).norm() < 0.5 * (slow["own"] - exact).norm(), "far nearer than a replica"
-    assert slow["said"].count("validations and checkpoints use the model of the last rounds") == 1
+    assert slow["said"].count("checkpoints during training had the model of the last rounds") == 1
     assert "averaging the model: 50%" in slow["said"]
     shapes = {name: p.shape for name, p in large().named_parameters()}
     told = forecast(plans.slow_link(), 2, shapes, 16, SLOW, 0.2, validate_every=8, evaluate="auto")

@@ -154,11 +154,14 @@ class ConsensusModel:
         """Whether ``evaluate="auto"`` has found the exact mean too costly. That is final, so that losses stay comparable."""
         if self.evaluate == "auto" and not self._was_costly and mean_is_costly(self.engine, self.is_stopping()):
             self._was_costly = True
-            rank_zero_info(
-                "slow_link: validations and checkpoints use the model of the last rounds, which all machines already have. "
-                "The final model includes every step"
-            )
         return self._was_costly
+
+    @property
+    def remark(self) -> str:
+        """A sentence for the last line of a fit, with a space before it; empty if the mean was never avoided."""
+        if not self._was_costly:
+            return ""
+        return " Validations and checkpoints during training had the model of the last rounds; the final one has every step."
 
     @property
     def compresses_final_mean(self) -> bool:

@@ -95,7 +95,8 @@ def tell(name: str, given: Given, facts: Facts, plan: Plan) -> None:
     parts = []
     if [sync.apply for sync in plan.syncs[-1:]] != [sync.apply for sync in given.plan.syncs[-1:]]:
         parts.append("machines gossip while they compute (order='awc')")
-    if plan.within != given.plan.within:
+    # For these two methods that is no news, and within=1 would only send more.
+    if plan.within != given.plan.within and name not in ("slow_link", "pooled"):
         parts.append(f"{plan.within} devices form one replica; with within=1 each would be its own")
     if parts:
         rank_zero_info(f"{name}: {', and '.join(parts)}")

@@ -789,7 +789,10 @@ class ReplicaStrategy(Collectives):
 
     @override
     def _last_line(self, gain: Gain) -> str:
-        return gain.line(self._complete_steps, self._gather_at_end, self.engine, self.lightning_module)
+        line = gain.line(self._complete_steps, self._gather_at_end, self.engine, self.lightning_module)
+        if line and self.consensus is not None:
+            line += self.consensus.remark
+        return line
 
     @override
     def on_exception(self, exception: BaseException) -> None:
