@@ -60,7 +60,6 @@ if TYPE_CHECKING:
         Precision,
         TorchCheckpointIO,
     )
-    from lightning.pytorch.plugins.environments import LightningEnvironment
     from lightning.pytorch.strategies import (
         DDPStrategy,
         ModelParallelStrategy,
@@ -86,7 +85,6 @@ else:
     CheckpointIO = pytorch.plugins.CheckpointIO
     TorchCheckpointIO = pytorch.plugins.TorchCheckpointIO
     ClusterEnvironment = pytorch.plugins.ClusterEnvironment
-    LightningEnvironment = fabric.plugins.environments.LightningEnvironment
     Precision = pytorch.plugins.Precision
     DummyLogger = pytorch.loggers.logger.DummyLogger
     DDPStrategy = pytorch.strategies.DDPStrategy
@@ -123,7 +121,6 @@ __all__ = [
     "DummyLogger",
     "EarlyStopping",
     "LightningDataModule",
-    "LightningEnvironment",
     "LightningModule",
     "MisconfigurationException",
     "ModelCheckpoint",

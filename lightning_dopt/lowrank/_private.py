@@ -49,11 +49,18 @@ def after_backward(call: Callable[[], None]) -> None:
     torch.autograd.Variable._execution_engine.queue_callback(call)
 
 
-def with_tensors(module: nn.Module, state: dict[str, Any], prefix: str = "") -> nn.Module:
-    """Return a copy of the tree of modules with the tensors of a state dict. A deep copy fails for many a user's attribute."""
-    twin = object.__new__(type(module))
-    for name, value in vars(module).items():
-        vars(twin)[name] = copy.copy(value) if type(value) in (dict, OrderedDict, list, set) else value
+def with_tensors(module: nn.Module, state: dict[str, Any], prefix: str = "", is_low_rank: bool = False) -> nn.Module:
+    """Return a copy of the tree of modules with the tensors of a state dict.
+
+    Only low-rank layers and their parts keep their classes. Those of a library may not bear a copy, or watch their children.
+    """
+    is_ours = any(kind.__module__.startswith((f"{__package__}.", "peft.")) for kind in type(module).__mro__)
+    is_low_rank = is_low_rank or is_ours or hasattr(type(module), "dense_class")
+    twin = nn.Module()
+    if is_low_rank:
+        twin = object.__new__(type(module))
+        for name, value in vars(module).items():
+            vars(twin)[name] = copy.copy(value) if type(value) in (dict, OrderedDict, list, set) else value
     for name in module._parameters:
         if prefix + name in state:
             twin._parameters[name] = nn.Parameter(state[prefix + name], requires_grad=False)
@@ -61,5 +68,5 @@ def with_tensors(module: nn.Module, state: dict[str, Any], prefix: str = "") -> 
         twin._buffers[name] = state.get(prefix + name, buffer)
     for name, child in module._modules.items():
         if child is not None and not isinstance(child, torch.jit.ScriptModule):
-            twin._modules[name] = with_tensors(child, state, f"{prefix}{name}.")
+            twin._modules[name] = with_tensors(child, state, f"{prefix}{name}.", is_low_rank)
     return twin

@@ -101,9 +101,12 @@ def test_checkpoints_of_the_fit_load_afterwards_and_all_export():
 
 
 @pytest.mark.parametrize(
-    ("strategy", "method"), [("ddp", "diagonal"), ("slow_link", "diagonal"), ("ddp", "grass"), ("ddp", "sltrain")]
+    ("strategy", "method"), [("ddp", "diagonal"), ("slow_link", "diagonal"), ("ddp", "grass"), ("ddp", "lora")]
 )
 def test_a_library_loads_the_best_checkpoint_after_the_fit_and_it_still_resumes(strategy, method):
+    if method == "lora":
+        pytest.importorskip("peft")
+
     def job(rank):
         best, ends = [], []
         for merge in (False, True):

@@ -25,7 +25,7 @@ from lightning_dopt.engine.placement import Offload
 from lightning_dopt.engine.unstepped import UnsteppedWeights, without_optimizer
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import pinned_parameters
-from lightning_dopt.lightning import LightningModule, _private, rank_zero_info
+from lightning_dopt.lightning import LightningModule, _private, rank_zero_info, rank_zero_warn
 from lightning_dopt.outer import roles_of
 from lightning_dopt.plan import Plan
 from lightning_dopt.processes import rendezvous

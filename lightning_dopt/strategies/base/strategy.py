@@ -23,7 +23,6 @@ from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.waits import Waiting
 from lightning_dopt.lightning import (
-    LightningEnvironment,
     SIGTERMException,
     TrainerFn,
     TrainerStatus,
@@ -396,9 +395,8 @@ class BaseStrategy(RankFiles):
         agreed_to_stop = self._signal is not None and self._signal.agreed
         if self._watch is not None and not agreed_to_stop:
             self._watch.failed(exception, self._step)
-        is_child = self.local_rank > 0 and isinstance(self.cluster_environment, LightningEnvironment)
-        if agreed_to_stop and is_child and isinstance(exception, SIGTERMException):
-            # After Lightning 2.6 the status is 143, for which its launcher would kill the first rank while that still saves.
+        if agreed_to_stop and self.local_rank > 0 and isinstance(exception, SIGTERMException):
+            # After Lightning 2.6 the status is 143, for which launchers would end the first rank while that still saves.
             exception.code = 0
         super().on_exception(exception)
         if self.log_rows is not None:
