@@ -19,6 +19,7 @@ from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner, lanes_of
+from lightning_dopt.engine.table_steps import TableSteps
 from lightning_dopt.engine.variates.replica import ControlVariates
 from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.errors import RefusalError
@@ -64,6 +65,8 @@ class EngineState:
     """See :attr:`Sender.first_edition`."""
     is_first_pooled = False
     """Whether this run of ``pooled`` began in 0.5.0, which did not give it all defaults of ``slow_link``."""
+    scales_tables = True
+    """Whether ``Plan.scale_tables`` counts. A run that began without it continues so."""
     gradients_in_shares = True
     """``False`` in a run of 0.5.0 or earlier, where each rank of a machine has the error memory of whole messages."""
     variates: ControlVariates | None
@@ -84,12 +87,17 @@ class EngineState:
         raise NotImplementedError
 
     def _load_beginning(self, state: dict[str, Any]) -> None:
-        before = self._half_precision, self.first_edition
+        before = self._half_precision, self.first_edition, self._has_table_steps
         self.began = defaults.began_in(state)
         self.first_edition = self._has_editions and state.get("first_edition", True)
         self.is_first_pooled = self.plan.pools and state.get("first_pooled", True)
-        if (self._half_precision, self.first_edition) != before:
+        self.scales_tables = state.get("scales_tables", False) and type(self).scales_tables
+        if (self._half_precision, self.first_edition, self._has_table_steps) != before:
             self._replace_plan(self.plan)
+
+    @property
+    def _has_table_steps(self) -> bool:
+        return self.scales_tables and TableSteps.suit(self.plan)
 
     @property
     def _has_editions(self) -> bool:
@@ -120,6 +128,7 @@ class EngineState:
             **stamp(plan=self.plan),
             "defaults": self._defaults,
             "began": self.began,
+            "scales_tables": self.scales_tables and self.plan.scale_tables,
             "resolved": resolved.resolved(self.all_runners),
             "step": self.step,
             "begun": self._begun,
@@ -172,6 +181,7 @@ class EngineState:
             "ends": dict(self.schedule.ends),
             "defaults": self._defaults,
             "began": self.began,
+            "scales_tables": self.scales_tables and self.plan.scale_tables,
             "rounds": {runner.label: runner.rounds for runner in self.all_runners},
         }
         if self._has_editions:
@@ -180,6 +190,7 @@ class EngineState:
             state["first_pooled"] = self.is_first_pooled
         if self.fitter is not None:
             state["rung"] = self.fitter.ladder.index
+            state["shortens"] = self.fitter.short is not None
         if self.buffer_sync is not None:
             state["selects_buffers"] = self.buffer_sync.selects or self.world.size == 1
         return state
@@ -195,7 +206,7 @@ class EngineState:
         self.step = int(state["step"])
         self._load_ends(state["ends"])
         if self.fitter is not None:
-            self.fitter.restart(self.step, state.get("rung", 0))
+            self.fitter.restart(self.step, state.get("rung", 0), state.get("shortens", "rung" not in state))
         if self.buffer_sync is not None:
             self.buffer_sync.restart(state.get("selects_buffers", False))
         for runner in self.all_runners:

@@ -117,6 +117,7 @@ class ReplicaStrategy(Collectives):
         cluster_environment: See ``DDPStrategy``.
         checkpoint_io: See ``DDPStrategy``.
         precision_plugin: See ``DDPStrategy``.
+        log_metrics: Whether loggers, callbacks and the progress bar get the metrics ``comm/*`` and ``consensus/*``.
         state_dtype: ``"bfloat16"`` halves outer momentum and residuals; see :class:`~lightning_dopt.Plan`. ``None``: as the plan.
         shard_outer: Divide the state of outer optimizers among the ranks of a site; see there. ``None``: as the plan.
         last_round: End with a compressed round instead of a mean in float32; see there. ``None``: as the plan.
@@ -193,6 +194,7 @@ class ReplicaStrategy(Collectives):
         cluster_environment: ClusterEnvironment | None = None,
         checkpoint_io: CheckpointIO | None = None,
         precision_plugin: Precision | None = None,
+        log_metrics: bool = True,
         state_dtype: StateDtype | None = None,
         shard_outer: bool | None = None,
         last_round: bool | None = None,
@@ -231,6 +233,7 @@ class ReplicaStrategy(Collectives):
             cluster_environment=cluster_environment,
             checkpoint_io=checkpoint_io,
             precision_plugin=precision_plugin,
+            log_metrics=log_metrics,
             process_group_backend=process_group_backend,
             timeout=timeout,
             start_method=start_method,
@@ -539,16 +542,18 @@ class ReplicaStrategy(Collectives):
         self._manual.begin_batch()
         output = super().training_step(*args, **kwargs)
         self._manual.end_batch()
-        self._user_collectives.after_trainer_step()
+        self._user_collectives.after_trainer_step(self.driver.module)
         return output
 
     @override
     def pre_backward(self, closure_loss: torch.Tensor) -> None:
-        """Look for unused parameters, or under manual optimization at what the module has done to its gradients."""
+        """Look for collectives and unused parameters, or under manual optimization at the module's gradients."""
         if self._manual is not None:
             self._manual.before_backward()
-        elif self.driver is not None and not is_overridden("backward", self.lightning_module):
-            self.driver.before_backward(closure_loss)
+        elif self.driver is not None:
+            self._user_collectives.after_forward(self.driver.module)
+            if not is_overridden("backward", self.lightning_module):
+                self.driver.before_backward(closure_loss)
 
     @override
     @contextmanager
@@ -586,7 +591,7 @@ class ReplicaStrategy(Collectives):
         out = super().optimizer_step(optimizer, driver.wrap(closure, optimizer), model, **kwargs)
         driver.writes.stepped()
         if driver.is_clock(optimizer):
-            self._user_collectives.after_trainer_step()
+            self._user_collectives.after_trainer_step(driver.module, optimizer)
             self._sync_parameters(driver)
         return out
 
@@ -601,7 +606,7 @@ class ReplicaStrategy(Collectives):
         finally:
             self._in_local_step = False
         driver.writes.stepped()
-        self._user_collectives.after_trainer_step()
+        self._user_collectives.after_trainer_step(driver.module, optimizer)
         driver.engine.count()
         if driver.speeds is not None:
             driver.speeds.stepped()
@@ -625,6 +630,11 @@ class ReplicaStrategy(Collectives):
             self._manual.after_backward()
         elif self.driver is not None:
             self.driver.after_backward()
+
+    @override
+    def _on_collective(self) -> None:
+        if self.consensus is not None and self.fitting:
+            self._user_collectives.on_strategy_collective()
 
     def _measure(self, driver: PlanDriver) -> None:
         assert self.consensus is not None
@@ -784,7 +794,10 @@ class ReplicaStrategy(Collectives):
 
     @override
     def _last_line(self, gain: Gain) -> str:
-        return gain.line(self._complete_steps, self._gather_at_end, self.engine, self.lightning_module)
+        line = gain.line(self._complete_steps, self._gather_at_end, self.engine, self.lightning_module)
+        if line and self.consensus is not None:
+            line += self.consensus.remark
+        return line
 
     @override
     def on_exception(self, exception: BaseException) -> None:
