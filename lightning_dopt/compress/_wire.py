@@ -136,6 +136,10 @@ def peaks(x: Tensor, out: Tensor, scratch: Tensor | None) -> Tensor:
     if scratch is None:
         fused.run(fused.peaks, x, out)
         return out
+    if x.device.type not in ("cpu", "mps"):
+        # One pass over a GPU's memory instead of three.
+        torch.linalg.vector_norm(x, torch.inf, dim=1, out=out)
+        return out
     # Floats without a sign are ordered like their bits, and integers compare faster.
     torch.amax(torch.abs(x, out=scratch).view(torch.int32), dim=1, out=out.view(torch.int32))
     return out
@@ -169,9 +173,13 @@ def add_scaled(
     for first, last, width in tiles(flat.numel(), block, flat.device, start):
         rows = (last - first) // width
         part = span(codes, first, last)
-        values = scratch.resize_(last - first).copy_(part if meaning is None else meaning(part))
-        values.view(rows, width).mul_(factors[row : row + rows, None])
-        span(flat, first, last).add_(values)
+        numbers = (part if meaning is None else meaning(part)).view(rows, width)
+        values = scratch.resize_(last - first).view(rows, width)
+        # An accelerator converts integers within the product, which saves a pass over its memory.
+        if flat.is_cpu or numbers.dtype != torch.int8:
+            numbers = values.copy_(numbers)
+        torch.mul(numbers, factors[row : row + rows, None], out=values)
+        span(flat, first, last).add_(scratch)
         row += rows
 
 

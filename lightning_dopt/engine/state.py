@@ -12,11 +12,13 @@ from lightning_dopt.checkpoints.format import FORMAT, stamp
 from lightning_dopt.comm.world import World
 from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.engine import resolved
+from lightning_dopt.engine.buffer_sync import BufferSync
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.link_fitter import LinkFitter
-from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.engine.sites import SiteChannel
+from lightning_dopt.engine.sync_runner import SyncRunner, lanes_of
 from lightning_dopt.engine.table_steps import TableSteps
 from lightning_dopt.engine.variates.replica import ControlVariates
 from lightning_dopt.engine.zero_rates import ZeroRates
@@ -35,7 +37,7 @@ class EngineState:
         gradients: The gradient syncs of each optimizer.
         runners: The syncs before and after the optimizer's update.
         between: The syncs that run between the two passes of a step.
-        buffer_runner: Averages buffers if the plan has no sync of its own for them.
+        buffer_sync: Averages buffers if the plan has no sync of its own for them.
         corrections: The plan's corrections, bound to this replica.
         schedule: Knows which syncs belong to a step.
         half: The part of a step between backward and the optimizer's update.
@@ -50,7 +52,7 @@ class EngineState:
     gradients: Sequence[Sequence[GradientRunner]]
     runners: list[SyncRunner]
     between: list[SyncRunner]
-    buffer_runner: SyncRunner | None
+    buffer_sync: BufferSync | None
     corrections: list[BoundCorrection]
     schedule: Due
     half: GradientHalf
@@ -65,6 +67,8 @@ class EngineState:
     """Whether this run of ``pooled`` began in 0.5.0, which did not give it all defaults of ``slow_link``."""
     scales_tables = True
     """Whether ``Plan.scale_tables`` counts. A run that began without it continues so."""
+    gradients_in_shares = True
+    """``False`` in a run of 0.5.0 or earlier, where each rank of a machine has the error memory of whole messages."""
     variates: ControlVariates | None
     """``None`` if this run cannot need any."""
     _begun: bool
@@ -98,6 +102,11 @@ class EngineState:
     @property
     def _has_editions(self) -> bool:
         return any(isinstance(sync.outer, BoundedNesterov) for sync in self.plan)
+
+    @property
+    def buffer_runner(self) -> SyncRunner | None:
+        """The runner of :attr:`buffer_sync`."""
+        return None if self.buffer_sync is None else self.buffer_sync.runner
 
     @property
     def all_runners(self) -> list[SyncRunner]:
@@ -136,8 +145,12 @@ class EngineState:
             state["first_pooled"] = self.is_first_pooled
         if defaults.by_rank(self.plan) is not self.plan:
             state["sparse_in_two_levels"] = True
+        if self._has_shares:
+            state["gradients_in_shares"] = True
         if self.variates is not None:
             state["variates"] = self.variates.state_dict()
+        if self.buffer_sync is not None and self.buffer_sync.selects:
+            state["buffers"] = self.buffer_sync.state_dict()
         if self.zero_rates.names:
             state["zero_rates"] = sorted(self.zero_rates.names)
         if self.masked:
@@ -178,6 +191,8 @@ class EngineState:
         if self.fitter is not None:
             state["rung"] = self.fitter.ladder.index
             state["shortens"] = self.fitter.short is not None
+        if self.buffer_sync is not None:
+            state["selects_buffers"] = self.buffer_sync.selects or self.world.size == 1
         return state
 
     def load_schedules(self, state: dict[str, Any]) -> None:
@@ -192,6 +207,8 @@ class EngineState:
         self._load_ends(state["ends"])
         if self.fitter is not None:
             self.fitter.restart(self.step, state.get("rung", 0), state.get("shortens", "rung" not in state))
+        if self.buffer_sync is not None:
+            self.buffer_sync.restart(state.get("selects_buffers", False))
         for runner in self.all_runners:
             runner.rounds = int(state["rounds"].get(runner.label, 0))
             runner.stale = runner.depends_on_anchor and runner.sync.when.begins > self.step
@@ -220,6 +237,9 @@ class EngineState:
             self.fitter.load_state_dict(state["fitter"])
         # The lanes and the fitter share this set, so it is changed in place.
         self.masked.update(state.get("masked", ()))
+        if self.buffer_sync is not None:
+            # This makes the lanes of its runner, which are loaded below.
+            self.buffer_sync.load_state_dict(state.get("buffers"))
         resolved.restore(self.plan, self.all_runners, state, says=self.world.rank == 0)
         self.step = int(state["step"])
         self._begun = bool(state["begun"])
@@ -252,7 +272,16 @@ class EngineState:
             plan = defaults.by_rank(plan)
         self._continue_with(plan, state["defaults"])
         self._load_beginning(state)
+        in_shares = state.get("gradients_in_shares", False)
+        if in_shares != self._has_shares:
+            self.gradients_in_shares = in_shares
+            self._replace_plan(self.plan)
         return None
+
+    @property
+    def _has_shares(self) -> bool:
+        lanes = lanes_of(gradient.runner for runners in self.gradients for gradient in runners)
+        return self.plan.has_one_sender and any(isinstance(lane.channel, SiteChannel) for lane in lanes)
 
     def _continue_with(self, plan: Plan, version: int) -> None:
         """Switch between the given plan and its form with the defaults of format ``version``, if ``plan`` is the other one."""

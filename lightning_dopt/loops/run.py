@@ -372,6 +372,8 @@ class Run(RunState):
         self.watch.raise_if_cut_off(self.step + 1, needs_rank_0=self._in_with_block)
         self.stop_if_signaled()
         self.consensus.known.forget()
+        if self._is_before_forward:
+            self.driver.before_forward()
         self.driver.before_step()
 
     @override
@@ -446,7 +448,7 @@ class Run(RunState):
         if self._gain is None or self.at_site or self.world_size == 1:
             return
         if line := self._gain.line(self.step, self.gather, self.engine, self.loop.module):
-            rank_zero_info(line)
+            rank_zero_info(line + self.consensus.remark)
 
     def _disconnect(self) -> None:
         self.close()

@@ -113,6 +113,21 @@ def test_compiled_loops_give_the_same_bits(switches: Any, monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 @tools.needs_program("cc")
+@pytest.mark.parametrize("c", [Int8(), Int4(), Int8(1), Int4(7), Int4(10**6)], ids=repr)
+def test_whole_messages_in_c_give_the_same_bits(c: Compressor, monkeypatch: pytest.MonkeyPatch) -> None:
+    native.build()
+    switches = (lambda: monkeypatch.delenv("DOPT_COMPILE")), (lambda: monkeypatch.setenv("DOPT_COMPILE", "0"))
+    for d in (native.LEAST, native.LEAST + 1):
+        for x in signals(d).values():
+            same(c, x, 0, *switches)
+    assert native.available(x)
+    for bad in (torch.nan, torch.inf):
+        x[3] = bad
+        assert not c.roundtrip(x)[3].isfinite()
+
+
+@pytest.mark.slow
+@tools.needs_program("cc")
 def test_loops_in_c_give_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     native.build()
     switches = (lambda: monkeypatch.delenv("DOPT_COMPILE")), (lambda: monkeypatch.setenv("DOPT_COMPILE", "0"))
@@ -125,7 +140,7 @@ def test_loops_in_c_give_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
                 same(c, x, 5, *switches)
     for d in (native.LEAST, native.LEAST + 24):  # no short block, and one of whole bytes
         same(Sign(64), signals(d)["gauss"], 5, *switches)
-    assert used == {"peaks", "rounded", "powers", "add_codes", "add_e3m0", "pack_signs", "add_signs", "add_rotated"}
+    assert used == {"peaks", "powers", "add_codes", "add_e3m0", "pack_signs", "add_signs", "add_rotated"}
 
 
 def test_without_a_c_compiler_nothing_changes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
