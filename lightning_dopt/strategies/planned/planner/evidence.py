@@ -178,7 +178,9 @@ def fine_tuning(method: str, n: int, parameters: int, steps: int, sync_every: in
     return Loss(low, likely + many.likely - two.likely, high + many.high)
 
 
-def slow_link(n: int, parameters: int, steps: int, sync_every: int, bits: int, *, pretrained: bool = False) -> Loss | None:
+def slow_link(
+    n: int, parameters: int, steps: int, sync_every: int, bits: int, *, pretrained: bool = False
+) -> Loss | None:
     """Loss of ``slow_link`` relative to DDP, from random or from trained weights.
 
     It was measured on small models with up to eight replicas. More replicas add what they add to DiLoCo, and the upper end allows
