@@ -19,10 +19,8 @@ from benchmarks.strategies.replica import node
 from benchmarks.support import ranks
 from lightning_dopt.engine.forecast import forecast, square_layers
 
-LAYOUTS = ((4, 1), (2, 4), (4, 2))
-"""Servers, and the devices of each."""
-LINKS = (1, 4)
-"""The steps that one model takes on the link."""
+LAYOUTS = {(4, 1): (1, 4), (2, 4): (1,)}
+"""For so many servers with so many devices each, the steps that one model takes on the link."""
 METHODS = {
     "ddp": "DDP",
     "fp16_hook": "DDP with torch's fp16 hook",
@@ -59,11 +57,12 @@ def sent() -> tables.Table:
 def steps() -> tables.Table:
     """The time of a step against its computing, for each link."""
     runs = tables.stored("servers")
+    cases = [(layout, link) for layout, links in LAYOUTS.items() for link in links]
+    columns = ["strategy", *(f"{servers} servers of {devices}, link {link}" for (servers, devices), link in cases)]
     rows = []
     for method, name in METHODS.items():
-        cells = [" / ".join(f"{runs[_key(method, layout, link)]['step']:.2f}" for link in LINKS) for layout in LAYOUTS]
-        rows.append([name, *cells])
-    return tables.Table(_COLUMNS, rows, _COMMAND, "two CPU cores for all ranks", _SPREAD)
+        rows.append([name, *(f"{runs[_key(method, *case)]['step']:.2f}" for case in cases)])
+    return tables.Table(columns, rows, _COMMAND, "two CPU cores for all ranks", _SPREAD)
 
 
 def at_scale() -> tables.Table:
@@ -92,8 +91,8 @@ def main() -> None:
     methods = sys.argv[1:] or list(METHODS)
     FILE.with_name("servers_forecast.json").write_text(json.dumps(vars(at_scale()), indent=1) + "\n")
     runs = json.loads(FILE.read_text()) if FILE.exists() else {}
-    for servers, devices in LAYOUTS:
-        for link in LINKS:
+    for (servers, devices), links in LAYOUTS.items():
+        for link in links:
             mbit = 8e-6 * node.MODEL_BYTES / (link * node.STEP_SECONDS)
             with tempfile.TemporaryDirectory() as folder:
                 start = [*ranks.behind_links(servers, mbit), sys.executable, "-m", node.__name__]
