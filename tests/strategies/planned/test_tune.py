@@ -32,7 +32,7 @@ LARGE = square_layers(125_000_000, 2048)
         (4, SMALL, Link(20, 25), 0.13, 6000, "slow_link", (8, 2, 4)),
         (4, SMALL, Link(5, 25), 0.13, 6000, "slow_link", (8, 2, 1)),
         (4, SMALL, Link(1, 5), 0.13, 6000, "slow_link", (16, 4, 1)),
-        (4, SMALL, Link(1000, 1), 0.13, 6000, "compressed_ddp", ()),
+        (4, SMALL, Link(1000, 1), 0.13, 6000, "slow_link", (8, 2, 4)),
         (4, SMALL, Link(10_000, 0.1), 0.13, 6000, "ddp", ()),
         (4, SMALL, Link(20, 25), 0.13, 20, "drive", ()),  # too few rounds for local steps
         (8, LARGE, Link(100, 40), 1.0, 50_000, "slow_link", (16, 4, 4)),
