@@ -31,6 +31,13 @@ def stored(plan):
     return Stored(identity(plan), (5,))
 
 
+def as_released(plan):
+    """Return the identity without the option that the release lacks. A resumed engine takes that from its state."""
+    found = identity(plan)
+    assert found["arguments"].pop("scale_tables")
+    return found
+
+
 def names_of_release():
     return sorted({key.split()[0] for key in released()})
 
@@ -47,7 +54,7 @@ def test_each_name_runs_the_plan_of_the_release_in_the_trainer_and_in_other_loop
             plan = settle(given, facts(nodes, devices, clip))
             of_release = json.dumps(released()[f"{name} {nodes} {devices} {clip}"])
             # New runs on four nodes have smaller buckets.
-            assert identity(plan) == json.loads(of_release.replace('"bucket_mb": 0.75', '"bucket_mb": 0.5'))
+            assert as_released(plan) == json.loads(of_release.replace('"bucket_mb": 0.75', '"bucket_mb": 0.5'))
 
 
 @pytest.mark.parametrize("name", names_of_release())
@@ -56,7 +63,7 @@ def test_a_resume_on_any_layout_recovers_the_stored_plan_unless_its_replicas_wou
     for before, now, clip in itertools.product(settled.LAYOUTS, settled.LAYOUTS, settled.CLIPS):
         begun = Stored(released()[f"{name} {before[0]} {before[1]} {clip}"], (5,))
         run = replace(facts(*now, clip), examples=None)
-        assert identity(settle(given, run, begun)) == begun.identity
+        assert as_released(settle(given, run, begun)) == begun.identity
         spans = begun.within == 2 and now == (4, 1)
         assert obstacle(given, run, begun) == ("replicas of 2 ranks, which would now span machines" if spans else "")
         if spans:
@@ -71,7 +78,7 @@ def test_gossip_averages_an_eighth_of_a_model_at_a_time_unless_it_began_otherwis
     assert settle(given, run, stored(new)) == new
     assert not obstacle(given, run, Stored.of_pointer({"plan": repr(new)}))
     earlier = Stored(released()["gossip 2 2 None"], (5,))
-    assert identity(settle(given, run, earlier)) == earlier.identity
+    assert as_released(settle(given, run, earlier)) == earlier.identity
 
 
 @pytest.mark.parametrize("name", strategies.NAMES)
