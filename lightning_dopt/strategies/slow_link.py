@@ -206,6 +206,8 @@ class PooledStrategy(SlowLinkStrategy):
             codec=codec,
             within=within,
             outer=Pooled(lr),
+            # This rule ignores the option. Passing it keeps jsonargparse from offering it.
+            scale_tables=True,
             evaluate=evaluate,
             offload=offload,
             **options,

@@ -9,7 +9,18 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 BENCHMARKS = ROOT / "benchmarks"
-AT_THE_TOP = {"second_machine", "hosted", "defaults", "gpu", "headline", "host_time", "tables", "support", "__init__"}
+AT_THE_TOP = {
+    "second_machine",
+    "same_loss",
+    "hosted",
+    "defaults",
+    "gpu",
+    "headline",
+    "host_time",
+    "tables",
+    "support",
+    "__init__",
+}
 """The measurements of the main job, and what all benchmarks share."""
 PROGRAMS = {"engine/scale"}
 """Folders that are one benchmark."""
