@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from lightning.pytorch.strategies import DDPStrategy
 
-from lightning_dopt import lowrank
+from lightning_dopt import GossipStrategy, lowrank
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.errors import Refusal
 from tests.support.trainer_tools import on_ranks
@@ -149,7 +149,9 @@ class Trial:
 
     def replicas(self, name, optimizer, control, **options):
         """Run a strategy, and check what holds for all."""
-        results = first, second = self.run(optimizer, lambda: name, **options)
+        # The control takes the plain steps of its optimizer.
+        make = partial(GossipStrategy, scale_tables=False) if name == "gossip" else lambda: name
+        results = first, second = self.run(optimizer, make, **options)
         require_close(first.weights, second.weights, "the ranks' weights", rtol=0, atol=0)
         require_close(first.buffers, second.buffers, "the ranks' buffers", rtol=0, atol=0)
         require_close(first.rates, control.rates, "the learning rates")
