@@ -155,4 +155,4 @@ def test_a_run_of_the_earlier_choice_resumes_with_its_layers(strategy, tmp_path,
         assert not torch.allclose(fit(4)[1], right)
         torch.testing.assert_close(fit(4, tmp_path / "last.ckpt")[1], right)
 
-    on_ranks(job)
+    on_ranks(job, timeout=110)

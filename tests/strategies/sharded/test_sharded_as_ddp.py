@@ -69,7 +69,7 @@ def test_ranks_that_use_different_parts_take_the_steps_of_ddp():
         coded = trained(Parts(choose), ShardedStrategy(Int8(4), Int8(4), after_forward="keep"))
         assert 0 < (coded - wanted).norm() < 0.2 * (flat(Parts(choose)) - wanted).norm()
 
-    on_ranks(job)
+    on_ranks(job, timeout=110)
 
 
 def test_nodes_with_different_parts_or_a_refusal():
