@@ -108,7 +108,7 @@ class BufferSync:
         self.restart(selects=True)
 
     def restart(self, selects: bool) -> None:
-        """Forget all reviews. A run that began without them goes on sending all buffers."""
+        """Forget all reviews. A run that began without them continues to send all buffers."""
         self.selects = selects and self._may_select
         self._rounds = 0
         self._has_compared = False
