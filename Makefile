@@ -191,7 +191,8 @@ newest:  ## a slice of the suite on the newest versions that pyproject.toml admi
 	$(NEWEST)/bin/python --version
 	$(NEWEST)/bin/python -m pip list | grep -E '^(torch|lightning|transformers|peft|jsonargparse) '
 	OMP_NUM_THREADS=1 $(NEWEST)/bin/python $(PYTEST) -q $(PARALLEL) $(FRAGILE) $(ON_DEVICES) $(call files,qlora readme) \
-		tests/sweeps/test_optimizers.py "tests/docs/test_shell_blocks.py::test_blocks_run_as_typed[README]"
+		"tests/docs/test_shell_blocks.py::test_blocks_run_as_typed[README]"
+	FULL=1 OMP_NUM_THREADS=1 $(NEWEST)/bin/python $(PYTEST) -q tests/sweeps/test_optimizers.py
 
 PROJECTS := neuralforecast scvi-tools scanpy chemprop anomalib "sentence-transformers[train]"
 # RecTools needs NumPy 1, so these get an environment of their own.

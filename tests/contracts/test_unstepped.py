@@ -17,6 +17,7 @@ import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.sites.model import read_model
 from tests.support.device_tools import DEVICE, MARKS, device_ranks
+from tests.support.full import combinations
 from tests.support.hosted_scripts import findings, hosted
 from tests.support.trainer_tools import Regressor, adam, flat, quiet, regression, sgd, trainer
 
@@ -129,9 +130,10 @@ def as_frozen(loop, name, update):
     assert torch.equal(flat(module), flat(frozen))
 
 
-@pytest.mark.parametrize("update", UPDATES)
-@pytest.mark.parametrize("name", ["gossip", "slow_link", "diloco", "one_bit_adam"])
-@pytest.mark.parametrize("loop", [with_trainer, with_attach])
+@pytest.mark.parametrize(
+    ("loop", "name", "update"),
+    combinations([with_trainer, with_attach], ["gossip", "slow_link", "diloco", "one_bit_adam"], UPDATES),
+)
 def test_a_target_in_no_optimizer_trains_as_if_it_were_frozen(ranks, loop, name, update):
     ranks(on_rank, 2, as_frozen, loop, name, update)
 
@@ -198,9 +200,9 @@ def sent_at_the_end(loop, name, way):
     return list(loop(PLANS[name](), WithShift(way)).parameters)
 
 
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("name", ["gossip", "slow_link"])
-@pytest.mark.parametrize("loop", [with_trainer, with_attach])
+@pytest.mark.parametrize(
+    ("loop", "name", "way"), combinations([with_trainer, with_attach], ["gossip", "slow_link"], WAYS)
+)
 def test_a_weight_is_sent_once_anything_steps_it(ranks, loop, name, way):
     for sent in ranks(on_rank, 2, sent_at_the_end, loop, name, way):
         assert ("shift" in sent) == (way != "never")
@@ -270,9 +272,11 @@ def one_model(outcomes, folder):
     return state
 
 
-@pytest.mark.parametrize("mishap", [{"slower": 2}, {"late": 30}, {"crash_at": 30}], ids=str)
-@pytest.mark.parametrize("in_optimizer", [False, True])
-@pytest.mark.parametrize("update", UPDATES)
+@pytest.mark.parametrize(
+    ("update", "in_optimizer", "mishap"),
+    combinations(UPDATES, [False, True], [{"slower": 2}, {"late": 30}, {"crash_at": 30}]),
+    ids=str,
+)
 def test_hosted_machines_keep_their_changes_and_their_targets(tmp_path, update, in_optimizer, mishap):
     make = partial(WithTarget, update, in_optimizer)
     outcomes = hosted(partial(fit_hosted, make=make), tmp_path, **mishap)

@@ -1,16 +1,18 @@
-"""Every optimizer under ``gossip``. Each is a test of its own, since new releases of their libraries add more."""
+"""A fifth of the optimizers under ``gossip``. ``make newest`` takes all, since new releases of their libraries add more."""
 
 import pytest
 
+from tests.support.full import strided
 from tests.sweeps import lists
 from tests.sweeps.harness import WORKS, Trial
 
 pytest.importorskip("transformers")
 CASES = lists.cases("optimizers")
 ALWAYS = ("torch AdamW", "torch Adafactor", "transformers Adafactor", "timm madgrad", "timm rmsproptf")
+NAMES = [name for name in CASES if name in ALWAYS or name in strided(list(CASES), 5)]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.smoke] * (name in ALWAYS)) for name in CASES])
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.smoke] * (name in ALWAYS)) for name in NAMES])
 def test_weights_and_states_equal_those_of_gossip_by_hand(name):
     assert Trial(CASES[name]).verdict("gossip") == (WORKS, "")

@@ -1,4 +1,4 @@
-"""The sweeps as tests. Each slice takes other entries of each list, and ``make sweeps`` takes all."""
+"""The sweeps as tests. Each turn of the slices takes other entries of each public list, and ``make sweeps`` takes all."""
 
 import random
 
@@ -6,13 +6,14 @@ import pytest
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank.method import FactoredLinear
-from tests.support.full import FULL
+from tests.support.full import FULL, SLICES, TURN
 from tests.sweeps import harness, lists
 from tests.sweeps.cases import Case
 from tests.sweeps.harness import CRASHES, REFUSED, WORKS, WRONG, Trial
 
 pytestmark = pytest.mark.slow
-SAMPLE = 10
+SAMPLE = 2
+WHOLE = lists.TITLES if FULL else ("architectures", "manual_optimization")
 NEEDS = {"optimizers": "transformers", "architectures": "transformers", "adapters": "peft", "diffusion": "diffusers"}
 
 
@@ -22,13 +23,15 @@ def cases(title):
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("number", range(SAMPLE))
-@pytest.mark.parametrize("title", lists.TITLES)
+@pytest.mark.parametrize(
+    ("title", "number"),
+    [(title, number) for title in lists.TITLES for number in range(SLICES if title in WHOLE else SAMPLE)],
+)
 def test_a_seeded_sample(title, number):
     names = sorted(cases(title).keys() - lists.WITHOUT_CONTROL.keys())
     random.Random(0).shuffle(names)
-    is_whole = FULL or title in ("architectures", "manual_optimization")
-    for name in names[number % len(names) :: SAMPLE if is_whole else len(names)]:
+    drawn = names[(TURN * SAMPLE + number) % len(names)]
+    for name in names[number % len(names) :: SLICES] if title in WHOLE else [drawn]:
         trial = lists.trial(title, name)
         for method in trial.case.methods:
             verdict, reason = trial.verdict(method)
