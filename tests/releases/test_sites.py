@@ -70,6 +70,8 @@ def test_a_hosted_run_of_format_2_is_exported_and_continued(tmp_path):
         ("format4_target", scripts.WithTarget),
         ("format5", scripts.Regression),
         ("format5_target", scripts.WithTarget),
+        ("format6", scripts.Regression),
+        ("format6_target", scripts.WithTarget),
     ],
 )
 def test_a_hosted_script_is_exported_and_resumes_from_its_machines_checkpoints(name, make, tmp_path):
@@ -86,7 +88,7 @@ def test_a_hosted_script_is_exported_and_resumes_from_its_machines_checkpoints(n
     torch.testing.assert_close(host.result[0], other.result[0], rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("version", [3, 4, 5])
+@pytest.mark.parametrize("version", [3, 4, 5, 6])
 def test_stopped_fixed_ranks_continue_to_the_weights_of_their_release(version, machines, tmp_path):
     zipfile.ZipFile(scripts.archive(f"format{version}_fixed_ranks")).extractall(tmp_path)
     assert len((tmp_path / "b" / "steps").read_text().splitlines()) < scripts.JOB["steps"]
