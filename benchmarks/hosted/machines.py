@@ -171,7 +171,7 @@ def table() -> tables.Table:
         "steps in a round",
         "learning rate",
         "loss",
-        "times sooner",
+        "speed-up",
         "with a host of 100 Mbit/s",
         "1 Gbit/s, against an untuned batch",
         "forecast of that",

@@ -73,7 +73,7 @@ def rounds() -> tables.Table:
         if rule:
             setting += ", `own_from=8`"
         rows.append([machine, setting, f"{run['loss']:.3f}", *(sooner(run, alone) for alone in baselines)])
-    columns = ["second machine", "rounds", "loss", "times sooner than one", "than one with `own_from=8`"]
+    columns = ["second machine", "rounds", "loss", "speed-up over one", "over one with `own_from=8`"]
     return tables.Table(columns, rows, f"{COMMAND} rounds", HARDWARE, "one run each")
 
 

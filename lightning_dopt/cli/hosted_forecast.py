@@ -17,7 +17,7 @@ from lightning_dopt_command.units import as_bytes, as_seconds, model_size
 TRIPS = 4
 """Round trips between the send of a change and its result, besides the transfers."""
 COUNTS = (2, 4, 8, 16, 32, 64)
-_CAVEAT = "times sooner: at the loss of one machine, by a curve that was fitted to small models"
+_CAVEAT = "speed-up: at the loss of one machine, by a curve that was fitted to small models"
 
 
 class HostedForecast:
@@ -57,14 +57,14 @@ class HostedForecast:
             "upload per machine": as_bytes(quarters * run.quarter.up),
             "download per machine": as_bytes(quarters * run.quarter.down),
             "sent by the host": as_bytes((machines - 1) * quarters * run.quarter.down),
-            "times sooner": f"{run.speedup:.1f}",
+            "speed-up": f"{run.speedup:.1f}",
         }
         table = [f"{name:<22}{value:>16}" for name, value in rows.items()]
         return "\n".join([self._head(f"{machines} machines, {steps} steps"), "", *table, "", *self._advice()])
 
     def tune(self) -> str:
         """Compare numbers of machines. A hosted run chooses its rounds itself."""
-        lines = [self._head("steps"), "", f"{'machines':>8}{'round':>8}{'download':>12}{'times sooner':>14}"]
+        lines = [self._head("steps"), "", f"{'machines':>8}{'round':>8}{'download':>12}{'speed-up':>14}"]
         for machines in sorted({*COUNTS, self._given.n, self._capacity()}):
             run = self._of(machines)
             download = as_bytes(FRAGMENTS * run.quarter.down)
@@ -85,7 +85,7 @@ class HostedForecast:
             advice = "on these lines, one machine is faster than any number of them; train fewer weights (LoRA)"
         at_bucket = self._of(machines, replace(self._lines, store_up=math.inf, store_trains=False)).speedup
         if at_bucket > self._of(machines).speedup:
-            advice += f"; at a bucket, {machines} machines would be {at_bucket:.1f} times sooner than one"
+            advice += f"; at a bucket, {machines} machines would be {at_bucket:.1f} times as fast as one"
         return [advice, _CAVEAT]
 
     def _head(self, run: str) -> str:

@@ -17,7 +17,7 @@ _TINY = 1e-30
 
 
 class LowRankSign(Compressor):
-    """A part of rank 2 in bfloat16, and :class:`Sign` for the rest: ``4 (a + b)`` more bytes for a matrix of a x b.
+    """A rank-2 approximation in bfloat16, and :class:`Sign` for the rest: ``4 (a + b)`` more bytes for a matrix of a x b.
 
     A few directions dominate the gradient of a machine with its own classes, and cancel in the mean. Plain signs would carry
     little else. Vectors and matrices with a side of at most 2 get only signs. Biased: use it inside an error memory.

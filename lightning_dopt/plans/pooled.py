@@ -34,7 +34,7 @@ def pooled(
         lr: The peak learning rate, in the units of Adam. ``None`` takes that of your optimizer, which must be a variant of Adam.
         fragments: See :func:`slow_link`.
         overlap: See :func:`slow_link`.
-        bits: Bits per parameter, 4 or 1; ``None`` means 4. One bit adds the vectors and a part of rank 2, and fixes the rounds.
+        bits: Bits per parameter, 4 or 1; ``None`` means 4. One bit adds the vectors and rank-2 factors, and fixes the rounds.
         codec: Compresses the messages, instead of ``bits``.
         within: See :func:`slow_link`.
 
