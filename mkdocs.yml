@@ -73,8 +73,16 @@ plugins:
         measurements/measures.md: claims.md
         measurements/messages.md: claims.md
         measurements/other_learning.md: claims.md
+        measurements/experts.md: claims.md
+        measurements/failures.md: claims.md
+        measurements/port.md: reference/port.md
+        measurements/relay.md: guides/hosted_ranks.md
+        measurements/shared_bucket.md: guides/shared_bucket.md
+        measurements/finetuning.md: measurements/index.md
+        measurements/large_models.md: reference/hosted.md
+        measurements/comparisons.md: reference/recipes.md
         measurements/inputs.md: reference/files.md
-        measurements/other_loops.md: measurements/finetuning.md
+        measurements/other_loops.md: guides/other_loops.md
         methods/graphs.md: reference/recipes.md
         methods/other_learning.md: reference/recipes.md
         merging.md: methods/local_updates.md
@@ -230,8 +238,6 @@ nav:
           - Long rounds and different data: measurements/long_rounds.md
           - Hosted runs: measurements/hosted.md
           - Many machines: measurements/many_machines.md
-          - Fixed ranks through a host: measurements/relay.md
-          - Large models on a home link: measurements/large_models.md
           - Time to the same loss: measurements/same_loss.md
           - Servers with several devices: measurements/servers.md
           - Local updates: measurements/local_updates.md
@@ -241,16 +247,10 @@ nav:
           - Gossip: measurements/gossip.md
           - Low-rank models: measurements/lowrank.md
           - Public layers, models and optimizers: measurements/sweeps.md
-          - Standard benchmarks: measurements/comparisons.md
-          - Slow and failing ranks: measurements/failures.md
-          - Sharding and pipelines: measurements/model_parallel.md
-          - Experts and degrees of sharding: measurements/experts.md
-          - Recipes for your own data: measurements/finetuning.md
-          - Shared bucket: measurements/shared_bucket.md
-          - The host's port: measurements/port.md
+          - Compressed pipelines: measurements/model_parallel.md
           - Privacy: measurements/privacy.md
           - GPUs: measurements/gpu.md
-          - Bilevel and min-max: measurements/bilevel.md
+          - Bilevel optimization: measurements/bilevel.md
           - Claims of the papers: claims.md
   - Reference:
       - Glossary: glossary.md

@@ -68,13 +68,22 @@ def stored(name: str) -> dict[str, Any]:
     return json.loads((RESULTS / f"{name}.json").read_text())
 
 
+def _entry(name: str) -> dict[str, Any]:
+    file, _, key = (name, "", "") if (RESULTS / f"{name}.json").exists() else name.partition("/")  # recipes: folders
+    return stored(file)[key] if key else stored(file)
+
+
+def described(name: str) -> str:
+    """Return a stored result that has no page: its method, and its table."""
+    return f"{_entry(name).get('method', '')}\n\n{table(name).markdown()}".lstrip()
+
+
 def table(name: str) -> Table:
     """Return the table that a page's comment names."""
     if ":" in name:
         module, function = name.split(":")
         return getattr(importlib.import_module(module), function)()
-    file, _, key = (name, "", "") if (RESULTS / f"{name}.json").exists() else name.partition("/")  # recipes: folders
-    found = stored(file)[key] if key else stored(file)
+    found = _entry(name)
     return Table(**{field.name: found.get(field.name) for field in fields(Table)})
 
 
@@ -103,7 +112,15 @@ def write(paths: Sequence[Path] = ()) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("pages", nargs="*", type=Path, help="default: all")
-    write(parser.parse_args().pages)
+    parser.add_argument("--show", metavar="NAME", help="print one stored result with its method, and change no page")
+    given = parser.parse_args()
+    if given.show is None:
+        write(given.pages)
+        return
+    try:
+        print(described(given.show))
+    except (FileNotFoundError, KeyError, ValueError):
+        parser.error(f"--show {given.show}: {RESULTS} has no such table")
 
 
 if __name__ == "__main__":

@@ -147,7 +147,6 @@ def main() -> None:
         f"one join; the other times are medians of {REPEATS}, without imports",
     )
     (tables.RESULTS / "host_duration.json").write_text(json.dumps(asdict(table), indent=1) + "\n")
-    tables.write([tables.DOCS / "measurements" / "port.md"])
     print(table.markdown())
 
 

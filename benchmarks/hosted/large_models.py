@@ -1,6 +1,9 @@
 """``python -m benchmarks.hosted.large_models``: outages, joins and ends of large models on a home link.
 
 The real protocol runs on a virtual clock, so the figures do not depend on this computer. It takes about a minute.
+
+A small model stands in for a large one, and the links multiply its bytes. They have 100 Mbit/s down and 10 up, and
+reach their full rate. Encoding takes no time, so real machines are slower.
 """
 
 from __future__ import annotations

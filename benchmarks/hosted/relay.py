@@ -1,4 +1,9 @@
-"""``python -m benchmarks.hosted.relay``: steps of fixed ranks through a host's port, against gloo on an open network."""
+"""``python -m benchmarks.hosted.relay``: steps of fixed ranks through a host's port, against gloo on an open network.
+
+Each machine has 20 Mbit/s in each direction, and a round trip takes 100 ms. The model computes almost nothing, and
+saves for a restart are left out. With three machines, the star is plain gloo on the paths through the host: the first
+machine's kernel forwards the packets of the other two, through a VXLAN tunnel.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,6 @@ from typing import Any, Literal
 from benchmarks import tables
 
 SCRIPTS = Path(__file__).with_name("scripts")
-PAGE = tables.DOCS / "measurements" / "relay.md"
 
 Results = list[dict[str, Any]]
 """The seconds of a step and the hash of the weights, by rank and strategy."""
@@ -70,7 +74,6 @@ def main() -> None:
     )
     (tables.RESULTS / f"relay_{machines}.json").write_text(json.dumps(asdict(table), indent=1) + "\n")
     print(table.markdown())
-    tables.write([PAGE])
 
 
 if __name__ == "__main__":

@@ -133,7 +133,7 @@ def measure(name: str) -> Result:
 
 def table(runs: dict[str, Result]) -> dict[str, Any]:
     """Return the fields of the table of bytes."""
-    names = ("ddp", "slow_link")
+    names = [name for name in ("ddp", "slow_link") if name in runs]
     return {
         "columns": ["", "MB sent before step 1", "MB sent from then on"],
         "rows": [[RUNS[name], *(f"{runs[name][key] / 1e6:.2f}" for key in ("start", "sent"))] for name in names],
@@ -156,12 +156,13 @@ def main() -> None:
     transformers.AutoModelForCausalLM.from_pretrained(DISTILGPT2)  # nodes reach only each other, so download first
     transformers.AutoTokenizer.from_pretrained(DISTILGPT2)
     found = {name: measure(name) for name in options.runs}
-    runs = json.loads(RESULTS.read_text())["runs"] | found
+    earlier = json.loads(RESULTS.read_text())["runs"] if RESULTS.exists() else {}
+    runs = earlier | found
     fields = table(runs)
     kept = {name: {key: run[key] for key in ("start", "sent")} for name, run in runs.items()}
     RESULTS.write_text(json.dumps(fields | {"runs": kept}, indent=1) + "\n")
-    tables.write([tables.DOCS / "measurements" / "finetuning.md"])
-    print(tables.table("other_loops").markdown())
+    if fields["rows"]:
+        print(tables.table("other_loops").markdown())
 
 
 if __name__ == "__main__":

@@ -1,4 +1,13 @@
-"""Processor time and memory of a step of ``llm/finetune`` next to TRL's ``SFTTrainer``; with ``--qlora``, QLoRA next to LoRA."""
+"""Processor time and memory of a step of ``llm/finetune`` next to TRL's ``SFTTrainer``; with ``--qlora``, QLoRA next to LoRA.
+
+distilgpt2 has 50,257 tokens. A batch has 4 x 192 tokens, of which half have a loss. All rows use float32, the same
+model, batch and optimizer, and no activation checkpointing. On a GPU, TRL has kernels of its own; that is not
+measured.
+
+QLoRA trains SmolLM2-135M-Instruct with rank 8 on the example chats, in float32. Its embeddings, which stay
+unquantized, are a fifth of its weights; in a 7B model they are a twenty-fifth. Peak memory includes the mapped file
+of the weights.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Tokens a second of ``llm/finetune`` and of TRL's ``SFTTrainer``, with and without packing, on the example chats."""
+"""Tokens a second of ``llm/finetune`` and of TRL's ``SFTTrainer``, with and without packing, on the example chats.
+
+distilgpt2 trains LoRA adapters for one epoch on 48 of the example chats, in float32. A batch has six padded chats, or
+one packed row of up to 256 tokens. Both trainers get the same model, tokens and labels. Padding does not count as
+tokens. Packing gains at most what padding had cost, which is little for these chats of similar length. On a GPU, TRL
+can use FlashAttention for packed rows; that is not measured.
+"""
 
 from __future__ import annotations
 

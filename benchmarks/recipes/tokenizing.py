@@ -1,4 +1,10 @@
-"""Time and memory of preparing texts and chats for ``llm/finetune``, next to ``datasets.map`` on the same files."""
+"""Time and memory of preparing texts and chats for ``llm/finetune``, next to ``datasets.map`` on the same files.
+
+Files are read and tokenized for SmolLM2, with a context of 1024. Documents are 4,000 characters of Python each; the
+chats are the package's, repeated. ``datasets`` reads the file and runs one batched ``map`` on all cores. Processor
+seconds include workers. A second start reads the files once, for their hash. Memory is the largest rise in one
+process.
+"""
 
 from __future__ import annotations
 

@@ -50,12 +50,6 @@ def _against_ddp(file: str, command: str) -> Table:
     return Table(columns, rows, f"{command} --json docs/_data/results/{file}.json", SIMULATED, THREE_SEEDS)
 
 
-def equal_tokens() -> Table:
-    """Methods with local updates after equally many tokens."""
-    methods = 'DDP MuLoCo IsoLoCo DiLoCo "Local SGD" QSR AdLoCo SparseLoCo DiLoCoX'
-    return _against_ddp("equal_tokens", f"python -m benchmarks.plans.equal_tokens --steps 2000 --methods {methods}")
-
-
 def one_bit() -> Table:
     """Methods with one bit per parameter on four ranks."""
     options = "--methods DDP DRIVE Efficient-Adam --steps 2000 --width 64 --lr 6e-3"

@@ -36,8 +36,8 @@ def test_the_command_covers_the_tables_that_name_the_default_and_a_loss():
     assert {re.search(r"python -m ([\w.]+)", table)[1] for table in of_default} <= programs
 
 
-def test_only_the_upgrade_guide_names_the_earlier_rule():
-    assert [page.name for page in tables.DOCS.rglob("*.md") if "ScaledNesterov" in page.read_text()] == ["upgrading.md"]
+def test_only_the_changelog_names_the_earlier_rule():
+    assert [page.name for page in tables.pages() if "ScaledNesterov" in page.read_text()] == ["CHANGELOG.md"]
 
 
 def test_the_command_keeps_baselines_and_continues_after_a_failure(tmp_path, monkeypatch):

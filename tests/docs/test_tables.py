@@ -2,6 +2,7 @@
 
 import json
 import re
+from importlib.util import find_spec
 
 import pytest
 
@@ -29,8 +30,24 @@ def test_each_verdict_leads_to_its_figures():
     verdicts = [line.split(" | ")[-1] for line in page.splitlines() if line.startswith("| ")]
     assert len(verdicts) > 70
     for verdict in set(verdicts) - {"verdict |"}:
-        stored = [tables.table(name) for name in re.findall(r"`(\w+/\w+|gradient_coding)`", verdict)]
+        stored = [tables.table(name) for name in re.findall(r"`(\w+/\w+|gradient_coding|grass)`", verdict)]
         assert stored or "](measurements/" in verdict or "#measurements)" in verdict, verdict
+
+
+def test_each_result_that_a_page_names_is_stored_with_its_method():
+    manual = "".join(page.read_text() for page in tables.pages())
+    names = re.findall(r"\[`([\w/]+)`\]\(\S+#stored-results\)", manual)
+    assert len(names) > 15
+    for name in names:
+        assert not tables.described(name).startswith("|"), name
+
+
+def test_the_benchmarks_without_a_table_exist():
+    page = (tables.DOCS / "measurements" / "index.md").read_text()
+    rows = page.partition("| `NAME` | measures |")[2].partition("\n\n")[0].splitlines()
+    names = [name for row in rows for name in re.findall(r"`(.+?)`", row.partition(" | ")[0])]
+    assert names
+    assert [name for name in names if find_spec(f"benchmarks.{name}") is None] == []
 
 
 def test_a_table_follows_its_file(tmp_path, monkeypatch):

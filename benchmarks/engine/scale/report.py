@@ -56,14 +56,6 @@ def cost() -> Table:
     return Table(columns, rows, f"{COMMAND} cost --size 10", MACHINE, "one run each")
 
 
-def background() -> Table:
-    """Wall seconds that training waits for a save."""
-    results = _part("background")
-    rows = [[NAMES[m], _cell(results[m]["now_s"], 2), _cell(results[m]["later_s"], 2)] for m in NAMES if m in results]
-    columns, size = ["method", "seconds to save", "with `AsyncCheckpointIO`"], results["ddp"]["size"]
-    return Table(columns, rows, f"{COMMAND} background --size {size}", MACHINE, "one run each")
-
-
 def device() -> Table:
     """Counted bytes on an accelerator."""
     results = _part("device")

@@ -5,7 +5,7 @@ library with four workers whose steps take 0.58, 0.75, 1.51 and 3.33 virtual sec
 taking no time, and prints the loss on held-out text at equal numbers of consumed batches (updates) and at equal virtual times.
 ``--plot FILE`` draws both. Deterministic on one machine; takes some minutes.
 
-The results are in docs/measurements/failures.md. With "async DN + DyLU" slow workers take fewer steps, and the hub waits for
+The stored result is ``failures/hub``. With "async DN + DyLU" slow workers take fewer steps, and the hub waits for
 those that are about to push, so it learns as much per update as the synchronous method.
 """
 

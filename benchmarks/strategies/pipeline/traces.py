@@ -1,6 +1,6 @@
 """Pictures of all pipeline schedules, drawn from real runs, and their bubbles beside what the checker says.
 
-``python -m benchmarks.strategies.pipeline.traces --out docs/images`` runs each schedule on ``--ranks`` processes over gloo. Its
+``python -m benchmarks.strategies.pipeline.traces --out FOLDER`` runs each schedule on ``--ranks`` processes over gloo. Its
 stages wait instead of computing, ``--forward`` seconds in the forward and twice as long in the backward (half of that for the
 gradient of the input, half for that of the parameters), so that a machine with few cores shows what as many devices would do. All
 else is real: the engine, its messages and the times, which the stages note when they begin and end. A table and one picture per

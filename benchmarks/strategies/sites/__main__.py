@@ -1,4 +1,10 @@
-"""``python -m benchmarks.strategies.sites PART ...``: measure, and keep the tables in ``docs/_data/results/shared_bucket.json``."""
+"""``python -m benchmarks.strategies.sites PART ...``: measure, and keep the tables in ``docs/_data/results/shared_bucket.json``.
+
+The virtual clock runs the real protocol against a store in memory, where encoding and outer steps take no time. S3
+needs SeaweedFS, as ``weed`` on the path. Useful time is the share of all sites' time that went into steps which a
+record has counted. A round has two histories if two sites have applied different results for it, which must never
+happen.
+"""
 
 from __future__ import annotations
 

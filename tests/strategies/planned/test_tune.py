@@ -221,7 +221,7 @@ def test_memory() -> None:
 
 @pytest.mark.parametrize(
     ("n", "parameters", "steps", "sync_every", "overlap", "codec", "measured"),
-    [  # docs/measurements/local_updates.md and docs/measurements/compression.md: the loss of DDP is 1.805, 1.306, 1.229 and 2.007
+    [  # the stored results local_updates and compression: the loss of DDP is 1.805, 1.306, 1.229 and 2.007
         (4, 1_030_000, 400, 8, 0, "int8", 1.838 / 1.805),
         (4, 1_030_000, 400, 8, 3, "e3m0", 1.920 / 1.805),
         (4, 250_000, 2000, 8, 0, "int8", 1.325 / 1.306),
