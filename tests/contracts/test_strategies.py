@@ -34,6 +34,8 @@ ON_ALL_NODES = (
     "step_at_epoch_end",
 )
 """The rows that run on two nodes of two devices under each strategy: writes, unfreezing and manual optimization."""
+PINNED = {("step_at_epoch_end", "sites")}
+"""Cells that run in every turn, since no other reaches their code."""
 
 
 def cells():
@@ -44,7 +46,7 @@ def cells():
         turn = {*always, others[2 * k % len(others)], others[(2 * k + 1) % len(others)]}
         for name, subject in SUBJECTS.items():
             chosen = FULL or name in turn or (entry.chapter == promises.CHAPTER and name in LAYOUTS)
-            if chosen or warning(row, subject) is not None:
+            if chosen or (row, name) in PINNED or warning(row, subject) is not None:
                 yield pytest.param(row, name, marks=[pytest.mark.smoke] * (row == "exact_resume"))
         for turn, name in enumerate(ON_TWO_NODES):
             if FULL or turn == k % len(ON_TWO_NODES) or row in ON_ALL_NODES:

@@ -31,6 +31,8 @@ class _Batch:
     """Whether the counting optimizer has stepped."""
     has_stepped: bool = False
     """Whether any optimizer of the Trainer has."""
+    epoch: int | None = None
+    """The epoch of the last such step."""
     other: Optimizer | None = None
     """An optimizer outside of the Trainer that has stepped weights of the plan."""
 
@@ -70,6 +72,8 @@ class ManualSteps(StepHooks):
         self._looks_for_updates = True
         """Whether the module may update its weights by hand, since no optimizer has stepped yet."""
         self._global_step = 0
+        self._trainer_counts = False
+        """Whether the Trainer has counted a step of this module by itself."""
 
     def close(self) -> None:
         """Remove all hooks."""
@@ -145,6 +149,7 @@ class ManualSteps(StepHooks):
         driver.toggled.update(id(p) for p in self._frozen[position] if p.grad is not None)
         driver.writes.stepped()
         self._batch.has_stepped = True
+        self._batch.epoch = driver.trainer.current_epoch
         if driver.is_clock(optimizer):
             self._batch.has_counted = True
             self._count()
@@ -166,6 +171,7 @@ class ManualSteps(StepHooks):
         """End that call. Count it as a step if the counting optimizer rests, or if the module has left a step out."""
         self.driver.toggled |= _frozen(self._planned) - self._frozen_before
         batch, self._batch = self._batch, _Batch()
+        self._trainer_counts |= self.driver.trainer.global_step != self._global_step
         self._looks_for_updates &= not batch.has_stepped
         may_have_moved = self._looks_for_updates and batch.has_backward
         has_moved = may_have_moved and self._versions != _versions(self._planned)
@@ -179,9 +185,13 @@ class ManualSteps(StepHooks):
         else:
             self._count_if_skipped(batch)
             return
-        if self.driver.engine.within_machine:
+        if self.driver.engine.within_machine and not self._is_rest_of_epoch(batch):
             # The rounds of a hosted run follow the Trainer's step, which counts only the calls of Lightning's wrapper.
             self._advance_trainer()
+
+    def _is_rest_of_epoch(self, batch: _Batch) -> bool:
+        """Return whether the only step was a further one at the end of the last epoch, which DDP would not count."""
+        return self._trainer_counts and batch.epoch == self.driver.trainer.current_epoch - 1
 
     def _count_own_update(self, optimizer: Optimizer | None) -> None:
         """Count a change of the weights by hand, or by an optimizer that the Trainer does not have."""
