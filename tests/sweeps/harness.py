@@ -16,6 +16,8 @@ from lightning.pytorch.strategies import DDPStrategy
 from lightning_dopt import GossipStrategy, lowrank
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.errors import Refusal
+from lightning_dopt.lowrank.choice import Request, choose
+from lightning_dopt.lowrank.convert import apply
 from tests.support.trainer_tools import on_ranks
 from tests.sweeps.cases import fit, seed
 
@@ -208,7 +210,9 @@ class Trial:
                 return float(self.case.loss(self.model.eval()))
 
         before = loss()
-        lowrank.convert(self.model, **self.case.low_rank | {"method": "factored", "rank": 1.0, "init": "svd"})
+        # `convert` would leave all layers dense, since factors of full rank are larger than their matrices.
+        request = Request(**self.case.low_rank | {"method": lowrank.Factored(), "rank": 1.0})
+        assert apply(self.model, request, choose(self.model, request, spares=False), "svd")
         return before, loss()
 
     def _check_resume(self, found):
