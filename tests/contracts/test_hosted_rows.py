@@ -17,8 +17,11 @@ from tests.support.hosted_scripts import ddp, hosted
 from tests.support.trainer_tools import trainer
 
 pytestmark = pytest.mark.slow
-OTHER_STEPS = {"accumulated": range(3, 5), "accumulation_scheduler": range(8, 12)}
-"""An epoch may end within a step, and a new accumulation reaches the calendar two rounds later. DDP takes 4 and 8 steps."""
+OTHER_STEPS = {"accumulated": range(3, 5), "accumulation_scheduler": range(8, 12), "clamped": range(12, 15)}
+"""An epoch may end within a step, and a new accumulation reaches the calendar two rounds later. DDP takes 4 and 8 steps.
+
+The first clamp is large enough to count as a write on one machine. The run makes up for the changes that this drops; DDP takes 12.
+"""
 ALWAYS = {*OTHER_STEPS, "resumed", "stochastic_weight_averaging", "teacher"}
 _ORDINARY = [name for name, row in ROWS.items() if row.ddp and row.chapter != promises.CHAPTER]
 NAMES = [name for index, name in enumerate(_ORDINARY, TURN) if FULL or name in ALWAYS or index % 2]
