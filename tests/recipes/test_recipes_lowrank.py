@@ -64,7 +64,8 @@ def test_published_sizes(name: str, parsed) -> None:
     model, (callback,) = command.model, [c for c in command.trainer.callbacks if isinstance(c, LowRank)]
     assert model.embedding.weight.is_meta
     assert size(model) == rest + blocks * (4 * h * h + 3 * h * f)
-    callback._convert(model)
+    callback.setup(command.trainer, model, "fit")
+    model.configure_model()
     r = callback.rank
     assert size(model) == rest + 4 * h * h + 3 * h * f + (blocks - 1) * (r * (11 * h + 3 * f) + 7)
     allowed = rest + blocks * cola * (11 * h + 3 * f)

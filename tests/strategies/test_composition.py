@@ -25,7 +25,12 @@ def test_at_most_four_of_our_classes_are_above_slow_link() -> None:
 
 @pytest.mark.slow
 def test_the_check_of_unknown_options_hides_no_option() -> None:
-    assert list(inspect.signature(BaseStrategy).parameters) == ["timeout", "process_group_backend", "options"]
+    assert list(inspect.signature(BaseStrategy).parameters) == [
+        "timeout",
+        "process_group_backend",
+        "log_metrics",
+        "options",
+    ]
     assert list(inspect.signature(dopt.SiteStrategy).parameters)[:2] == ["url", "plan"]
     added = ArgumentParser().add_class_arguments(Custom)
     assert {"size", "timeout", "process_group_backend", "start_method"} <= set(added)
