@@ -56,47 +56,6 @@ def cost() -> Table:
     return Table(columns, rows, f"{COMMAND} cost --size 10", MACHINE, "one run each")
 
 
-def device() -> Table:
-    """Counted bytes on an accelerator."""
-    results = _part("device")
-    rows = [
-        [NAMES[method], *(_cell(results[method].get(name)) for name in ("device", "device_offload", "host_offload"))]
-        for method in NAMES
-        if method in results
-    ]
-    columns = ["method", "on the device", "with `offload=True`", "then on the host"]
-    command = f"{COMMAND} device --size {results['none']['size']}"
-    return Table(columns, rows, command, "the tests' mock GPU", "none, the bytes are counted")
-
-
-def default() -> Table:
-    """The default on a device that DDP would just fill."""
-    results = _part("default")
-    rows = [
-        [
-            dtype,
-            _cell(found["ddp_device"]),
-            _cell(found["slow_link_device"]),
-            _cell(found["slow_link_device"] / found["ddp_device"], 2),
-            _cell(found["slow_link_round"], 2),
-            _cell(found["slow_link_end"], 2),
-            f"{found['slow_link_checkpoint_bytes'] / 1e3:.0f} kB in all",
-        ]
-        for dtype, found in results.items()
-    ]
-    columns = [
-        "bytes per weight",
-        "peak of DDP",
-        "peak of `slow_link`",
-        "ratio",
-        "a round sends",
-        "the end sends",
-        "a checkpoint sends",
-    ]
-    command = f"{COMMAND} default --size {results['bfloat16']['size']}"
-    return Table(columns, rows, command, "the tests' mock GPU", "none, the bytes are counted")
-
-
 def forecasts() -> Table:
     """The methods with the least exact forecasts of memory."""
     results = _part("forecasts")
