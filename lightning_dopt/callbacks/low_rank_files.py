@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from pickle import UnpicklingError
 from typing import Any
 
 import torch
@@ -27,6 +28,8 @@ from lightning_dopt.strategies.base.whole import WholeModel
 
 ConversionsOf = Callable[[Any], list[Conversion]]
 """Returns the conversions of a Trainer's callback."""
+_SAVED = "_low_rank_saved"
+"""The attribute of a strategy with the names of the files that it has saved."""
 
 
 def adapt(trainer: Any, conversions_of: ConversionsOf) -> None:
@@ -50,10 +53,11 @@ def merge_kept(trainer: Any) -> None:
     if not savers or not whole_files.keeps_everything(io):
         return
     whole_files.finish(io)
+    saved_names = vars(trainer.strategy).get(_SAVED, ())
     if trainer.local_rank == 0 and merged.is_whole(trainer.lightning_module):
         for file in {file for saver in savers for file in _own_files(saver, trainer.node_rank)}:
             with warns_on_error(f"{file} cannot get dense weights"):
-                _merge_file(trainer.lightning_module, file)
+                _merge_file(trainer.lightning_module, file, is_trusted=file.name in saved_names)
     trainer.strategy.barrier()
 
 
@@ -66,9 +70,17 @@ def _own_files(saver: ModelCheckpoint, node: int) -> list[Path]:
     return [file for file in files if file.is_file() and folder in file.parents]
 
 
-def _merge_file(module: Any, file: Path) -> None:
+def _merge_file(module: Any, file: Path, is_trusted: bool) -> None:
     before = file.stat()
-    checkpoint = torch.load(file, map_location="cpu", weights_only=False)  # this run has written it
+    if is_trusted:
+        checkpoint = torch.load(file, map_location="cpu", weights_only=False)  # this run has written it
+    else:
+        # The folder of a resumed run may come from anyone.
+        try:
+            with plain.allowed():
+                checkpoint = torch.load(file, map_location="cpu", weights_only=True)
+        except UnpicklingError:
+            raise OSError("an earlier fit has saved it with objects of other classes; use LowRank.load") from None
     if merged.merge_saved(module, checkpoint):
         whole_files.WholeFiles().save_checkpoint(checkpoint, file)
         # A resume chooses among checkpoints by their times.
@@ -85,6 +97,7 @@ def _save(
     save: Callable[..., None],
     conversions_of: ConversionsOf,
     checkpoint: dict[str, Any],
+    filepath: str | Path,
     *args: Any,
     **options: Any,
 ) -> None:
@@ -99,7 +112,8 @@ def _save(
     elif not merged.merge_checkpoint(module, checkpoint) and takes_advice:
         for each in [each for each in saved if each["layers"]][:1]:
             checkpoint.get("state_dict", {})[joined(each["blocks"], notes.ADVICE)] = torch.zeros(0, dtype=torch.uint8)
-    save(checkpoint, *args, **options)
+    save(checkpoint, filepath, *args, **options)
+    vars(strategy).setdefault(_SAVED, set()).add(Path(filepath).name)
 
 
 def _make_ordinary(checkpoint: dict[str, Any]) -> None:

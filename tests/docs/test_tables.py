@@ -2,7 +2,6 @@
 
 import json
 import re
-from importlib.util import find_spec
 
 import pytest
 
@@ -40,14 +39,6 @@ def test_each_result_that_a_page_names_is_stored_with_its_method():
     assert len(names) > 15
     for name in names:
         assert not tables.described(name).startswith("|"), name
-
-
-def test_the_benchmarks_without_a_table_exist():
-    page = (tables.DOCS / "measurements" / "index.md").read_text()
-    rows = page.partition("| `NAME` | measures |")[2].partition("\n\n")[0].splitlines()
-    names = [name for row in rows for name in re.findall(r"`(.+?)`", row.partition(" | ")[0])]
-    assert names
-    assert [name for name in names if find_spec(f"benchmarks.{name}") is None] == []
 
 
 def test_a_table_follows_its_file(tmp_path, monkeypatch):

@@ -1,6 +1,7 @@
 """A converted model within a library, which has its own optimizer and its own way to save and load."""
 
 import copy
+import os
 import pickle
 from pathlib import Path
 from unittest import mock
@@ -259,3 +260,25 @@ def test_a_ready_optimizer_on_ranks(strategy):
         assert_close(flat(ready), flat(late))
 
     on_ranks(job)
+
+
+class LeavesAFolder:
+    def __reduce__(self):
+        return os.makedirs, ("unpickled", 0o777, True)
+
+
+def test_a_merge_unpickles_only_what_its_own_trainer_has_saved():
+    def train(**options):
+        module = Regressor(Net, adam)
+        module.on_save_checkpoint = lambda checkpoint: checkpoint.update(custom=LeavesAFolder())
+        saver = ModelCheckpoint("run", "best", monitor="step", mode="min", every_n_train_steps=2)
+        fit(module, LowRank(3, "diagonal"), saver, **options)
+
+    train()
+    os.rmdir("unpickled")
+    checkpoint = torch.load("run/best.ckpt", weights_only=True)
+    torch.save(checkpoint, "resumed.ckpt")
+    torch.save(checkpoint | {"custom": LeavesAFolder()}, "run/best.ckpt")
+    with pytest.warns(UserWarning, match="best.ckpt cannot get dense weights"):
+        train(path="resumed.ckpt", steps=8)
+    assert not os.path.exists("unpickled")

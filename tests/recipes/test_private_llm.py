@@ -66,7 +66,10 @@ def test_sites_tell_each_other_nothing_that_depends_on_an_example(llama: str, tm
                     llama, path, "slow_link", 2, {"lora": 1}, {"batch_size": 4, **data}, callbacks=callbacks, max_steps=1,
                     val_check_interval=1,
                 ).trainer  # fmt: skip
-            return made, repr(sent.call_args_list)
+            # The last line of a fit gathers how long each rank has waited. The guide names time as a side channel.
+            *calls, closing = sent.call_args_list
+            ((nbytes, _),) = closing.args
+            return made, repr([*calls, nbytes])
 
         with pytest.raises(ValueError, match=r"the same number of examples.*--data\.same_data"):
             fit(range(12))

@@ -1,4 +1,4 @@
-"""The tables of ``docs/measurements/memory.md``, from the stored results."""
+"""The table of ``docs/measurements/memory.md``, from the stored results."""
 
 from __future__ import annotations
 
@@ -54,33 +54,3 @@ def cost() -> Table:
     rows = [[NAMES[m], *(_cell(results[m][name]) for name in figures)] for m in NAMES if m in results]
     columns = ["method", "memory", "validating", "saving", "resuming", "checkpoint"]
     return Table(columns, rows, f"{COMMAND} cost --size 10", MACHINE, "one run each")
-
-
-def forecasts() -> Table:
-    """The methods with the least exact forecasts of memory."""
-    results = _part("forecasts")
-    near = [name for name, r in results.items() if abs(r["forecast"] - r["counted"]) <= 0.1 * r["counted"]]
-    by_error = sorted(
-        results,
-        key=lambda name: (
-            -abs(results[name]["forecast"] - results[name]["counted"]) / max(results[name]["counted"], 0.01)
-        ),
-    )
-    rows: list[list[object]] = [[f"{len(near)} of the {len(results)} methods are within 10 %", None, None]]
-    furthest = by_error[: max(3, len(results) - len(near))]
-    rows += [[f"`{name}`", results[name]["forecast"], results[name]["counted"]] for name in furthest]
-    return Table(["method", "forecast", "counted"], rows, f"{COMMAND} forecasts", "CPU", "none, the bytes are counted")
-
-
-def loss() -> Table:
-    """The cost in loss of the options that save memory."""
-    results = _part("loss")
-    rows = [
-        [
-            *OPTIONS[method],
-            *(", ".join(f"{value:.4f}" for value in results[method][name]) for name in ("plain", "lean")),
-        ]
-        for method in OPTIONS
-        if method in results
-    ]
-    return Table(["plan", "option", "loss without", "loss with"], rows, f"{COMMAND} loss", "CPU", "one seed")
