@@ -29,12 +29,6 @@ NAMES = {
     "demo": "DeMo, SGD",
     "dgc": "DGC in its first phase, SGD",
 }
-OPTIONS = {
-    "slow_link": ("streaming DiLoCo, four bits", '`state_dtype="bfloat16"`'),
-    "sparseloco": ("`sparseloco(10)`", '`state_dtype="bfloat16"`'),
-    "top_k": ("`compressed_ddp(TopK(0.01))`", '`state_dtype="bfloat16"`'),
-    "sites": ("`diloco(10, codec=Int8(), within=2)`", "`shard_outer=True`"),
-}
 Results = dict[str, dict[str, Any]]
 
 
