@@ -1,6 +1,7 @@
 """Checkpoints and exports of low-rank methods, each for a custom module, a Llama and a ViT.
 
 0.4.0 has written all methods, and 0.5.0 those that can start from the dense weights, with ``init="svd"``.
+0.6.0 has written the diagonal, with checkpoints that it has merged after the fit.
 """
 
 import json
@@ -20,6 +21,7 @@ from tests.support.trainer_tools import trainer
 
 FILE = FROZEN / "0.4.0" / "low_rank.zip"
 FILE_OF_SVD = FROZEN / "0.5.0" / "low_rank.zip"
+FILE_OF_DIAGONAL = FROZEN / "0.6.0" / "low_rank.zip"
 SAVED, STEPS = 5, 7
 METHODS = {
     "crnet": "crnet",
@@ -99,7 +101,8 @@ def fit(task, method, resume, **options):
     module = TASKS[task]()
     saver = ModelCheckpoint(".", "saved", every_n_train_steps=SAVED)
     saver.dirpath = "run"  # relative, since it is stored
-    made = trainer("auto", 1, max_steps=STEPS, callbacks=[LowRank(2, METHODS[method], **options), saver])
+    callback = LowRank(2, METHODS.get(method, method), **options)
+    made = trainer("auto", 1, max_steps=STEPS, callbacks=[callback, saver])
     made.fit(module, DataLoader(range(100)), ckpt_path="run/saved.ckpt" if resume else None)
     return module.outputs().tolist()
 

@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from lightning_dopt.callbacks import LowRank
 from lightning_dopt.export import export_checkpoint
 from lightning_dopt.sites.model import read_model
 from lightning_dopt_command.overview.commands import command
@@ -52,6 +53,17 @@ class WithTarget(Regression):
 
     def configure_optimizers(self):
         return torch.optim.Adam(self.net.parameters(), 0.01)
+
+
+class Factored(Regression):
+    """0.5.0 has converted its square layer, which has as many weights then. Later releases leave that dense."""
+
+    def __init__(self):
+        super().__init__()
+        self.net = nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 32), nn.Linear(32, 1))
+
+    def configure_callbacks(self):
+        return LowRank(0.5, "factored")
 
 
 class Interrupt(Callback):

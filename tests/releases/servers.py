@@ -55,12 +55,12 @@ class ByHand(Net):
         return [torch.optim.SGD(part.parameters(), lr=0.03) for part in self.model]
 
 
-def with_trainer(strategy, resume, make=Net, saved=SAVED, **options):
+def with_trainer(strategy, resume, make=Net, saved=SAVED, steps=STEPS, **options):
     module = make()
     saver = ModelCheckpoint(".", "saved", every_n_train_steps=saved)
     saver.dirpath = "run"  # relative, since it is stored
     devices = int(os.environ["LOCAL_WORLD_SIZE"])
-    made = trainer(strategy(), devices, num_nodes=4 // devices, max_steps=STEPS, callbacks=[saver], **options)
+    made = trainer(strategy(), devices, num_nodes=4 // devices, max_steps=steps, callbacks=[saver], **options)
     made.fit(module, ckpt_path="run/saved.ckpt" if resume else None)
     return module
 
@@ -95,15 +95,17 @@ FOUR_BY_ONE = {
     "four_pooled": partial(with_trainer, lambda: "pooled", make=ADAM),
 }
 RUNS = TWO_BY_TWO | FOUR_BY_ONE
+LAYOUTS = {2: TWO_BY_TWO, 1: FOUR_BY_ONE}
+"""The runs by the devices of a node."""
 
 
-def train(folder, resume):
+def train(folder, resume, layouts=LAYOUTS):
     """Return for each rank the last weights of each run. A resumed run begins with other weights."""
 
     def job(rank):
         weights = {}
-        for name, run in RUNS.items():
-            devices = 2 if name in TWO_BY_TWO else 1
+        for name, run in (layouts[2] | layouts[1]).items():
+            devices = 2 if name in layouts[2] else 1
             node, local = divmod(rank, devices)
             os.environ.update(NODE_RANK=str(node), LOCAL_RANK=str(local), LOCAL_WORLD_SIZE=str(devices))
             (folder / name).mkdir(exist_ok=True)
@@ -116,6 +118,6 @@ def train(folder, resume):
     return on_ranks(job, 4, timeout=280)
 
 
-def files(folder):
+def files(folder, train=train):
     weights, *_ = train(folder, resume=False)
     return contents(folder, "**/*") | {"weights.json": json.dumps(weights)}

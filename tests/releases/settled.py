@@ -1,17 +1,24 @@
-"""The plans that 0.5.0 ran for each name of a method, on three layouts, with and without the Trainer's clipping.
+"""The plans that 0.5.0 and 0.6.0 ran for each name of a method, on three layouts, with and without the Trainer's clipping.
 
-The commit that added the archive has the code that wrote it, which reaches into that release.
+The commit that added the archive of 0.5.0 has the code that wrote it, which reaches into that release.
 """
 
+import itertools
 import json
 import zipfile
 
 from torch import nn
 
+from lightning_dopt._utils.identity import identity
+from lightning_dopt.lightning import StrategyRegistry
+from lightning_dopt.strategies.base.machines import Machines
+from lightning_dopt.strategies.base.settle import Facts, settle
+from lightning_dopt.strategies.replica.settling import given_by
 from tests.releases.archives import FROZEN
 from tests.releases.servers import WithTables
 
 FILE = FROZEN / "0.5.0" / "plans.zip"
+FILE_OF_0_6 = FROZEN / "0.6.0" / "plans.zip"
 LAYOUTS = ((1, 4), (2, 2), (4, 1))
 """Nodes, and the devices of each."""
 CLIPS = (None, 0.5)
@@ -25,6 +32,16 @@ def module():
     return made
 
 
-def plans():
+def plans(file=FILE):
     """Return the identities of the plans, by ``"NAME NODES DEVICES CLIP"``."""
-    return json.loads(zipfile.ZipFile(FILE).read("plans.json"))
+    return json.loads(zipfile.ZipFile(file).read("plans.json"))
+
+
+def files(folder):
+    names = sorted({key.split()[0] for key in plans()})
+    model = module()
+    found = {}
+    for name, (nodes, devices), clip in itertools.product(names, LAYOUTS, CLIPS):
+        facts = Facts(Machines(nodes, devices), model, clip, EXAMPLES)
+        found[f"{name} {nodes} {devices} {clip}"] = identity(settle(given_by(StrategyRegistry.get(name)), facts))
+    return {"plans.json": json.dumps(found)}

@@ -39,10 +39,10 @@ def with_trainer(strategy, resume, make=Net):
     return module
 
 
-def with_attach(plan, resume, make=Net):
+def with_attach(plan, resume, make=Net, **options):
     module = make()
     optimizer = module.configure_optimizers()
-    with dopt.attach(module, optimizer, plan) as run:
+    with dopt.attach(module, optimizer, plan, **options) as run:
         for step in range(run.resume("saved.pt"), STEPS):
             inputs = (torch.arange(8.0).view(2, 4) * (1 + run.global_rank) + step).sin()
             optimizer.zero_grad()

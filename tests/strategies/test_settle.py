@@ -1,7 +1,6 @@
 """One function leads from the user's plan to the plan that runs, for new and for resumed runs."""
 
 import itertools
-import json
 from dataclasses import replace
 from functools import cache
 
@@ -52,9 +51,7 @@ def test_each_name_runs_the_plan_of_the_release_in_the_trainer_and_in_other_loop
     for (nodes, devices), clip in itertools.product(settled.LAYOUTS, settled.CLIPS):
         for given in (given_by(StrategyRegistry.get(name)), replicas.given(plans.published()[name]())):
             plan = settle(given, facts(nodes, devices, clip))
-            of_release = json.dumps(released()[f"{name} {nodes} {devices} {clip}"])
-            # New runs on four nodes have smaller buckets.
-            assert as_released(plan) == json.loads(of_release.replace('"bucket_mb": 0.75', '"bucket_mb": 0.5'))
+            assert identity(plan) == released(settled.FILE_OF_0_6)[f"{name} {nodes} {devices} {clip}"]
 
 
 @pytest.mark.parametrize("name", names_of_release())
