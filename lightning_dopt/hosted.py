@@ -53,6 +53,7 @@ class Hosted(Hosting):
             return None
         link = BetweenMachines(strategy.between, strategy.url, rounds_of(trainer))
         link.began_earlier = strategy.began_earlier
+        link.shapes = strategy.run_shapes
         return link
 
     @override

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
@@ -46,6 +47,18 @@ EXTENSIONS = {
     "lists of names": "__init__ strategies/__init__ _earlier/removed",
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
+CEILINGS = {
+    "core": 69_791,
+    "hosted runs": 24_100,
+    "tools": 19_650,
+    "split models": 16_300,
+    "command": 14_300,
+    "other research": 13_650,
+    "other loops": 4_100,
+    "lists of names": 900,
+}
+"""The most lines of each part. To raise one, lower another."""
+ALL_LINES = 162_791
 CORE_CALLBACKS = {("callbacks", f"low_rank{part}") for part in ("", "_checks", "_files", "_start")}
 _FAMILIES = "asynchronous bilevel elastic local_learning pipeline planned sequence_parallel sharded sites zeroth_order"
 FAMILIES = _FAMILIES.split()
@@ -135,6 +148,23 @@ def test_imports_between_families_are_listed() -> None:
 def is_core(parts: Parts) -> bool:
     outside = [tuple(path.split("/")) for paths in EXTENSIONS.values() for path in paths.split()]
     return parts in CORE_CALLBACKS or not any((*parts, "__init__")[: len(path)] == path for path in outside)
+
+
+def part_of(parts: Parts) -> str:
+    for part, paths in EXTENSIONS.items():
+        if not is_core(parts) and any(f"{'/'.join(parts)}/".startswith(f"{path}/") for path in paths.split()):
+            return part
+    return "core"
+
+
+def test_no_part_outgrows_its_ceiling() -> None:
+    lines: Counter[str] = Counter()
+    for file in PACKAGE.rglob("*.py"):
+        lines[part_of(file.relative_to(PACKAGE).with_suffix("").parts)] += file.read_bytes().count(b"\n")
+    for file in PACKAGE.with_name("lightning_dopt_command").rglob("*.py"):
+        lines["command"] += file.read_bytes().count(b"\n")
+    assert not {part: count for part, count in lines.items() if count > CEILINGS[part]}
+    assert sum(CEILINGS.values()) <= ALL_LINES
 
 
 def test_the_core_imports_no_extension() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 from lightning_dopt._earlier import formats, table
@@ -40,16 +40,6 @@ def _of_format_4(plan: Any) -> Any:
             lr = outer_lr_of_format_4(sync.when.period or 1)
             sync.outer = resolve("outer:ScaledNesterov")(lr)
     return earlier
-
-
-def began_in(state: Mapping[str, Any]) -> int:
-    """Return the format in which the run of an engine's state began; 4 stands for all that did not store it."""
-    return int(state.get("began", 4))
-
-
-def suits_large_models(began: int) -> bool:
-    """Return whether a run may avoid means in float32, and adapts its messages to weights of 16 bits."""
-    return began > 4
 
 
 def outer_lr_of_format_4(sync_every: int) -> float:

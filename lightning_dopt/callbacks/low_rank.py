@@ -27,7 +27,7 @@ from lightning_dopt.lightning import (
     rank_zero_info,
     rank_zero_warn,
 )
-from lightning_dopt.lowrank import factor_rates, in_checkpoints, merged, report
+from lightning_dopt.lowrank import earlier_layers, factor_rates, in_checkpoints, merged, report
 from lightning_dopt.lowrank.choice import DEFAULT_BLOCKS, Request
 from lightning_dopt.lowrank.convert import Conversion, apply, check_init, conversions, convert_as, prepare
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
@@ -206,6 +206,9 @@ class LowRank(Callback):
         if path is not None and trainer.strategy.restore_checkpoint_after_setup:
             # Such a strategy loads the weights too late for them to bring the layers of an earlier release.
             chosen = low_rank_files.conversions_at(path, self._has_options) or chosen
+        link = link_of(trainer)
+        if link is not None and link.shapes and stage == "fit":
+            chosen = earlier_layers.of_run(dict(link.shapes), module, request, chosen)
         convert = partial(apply, module, request, chosen, self.init)
         approximates = self.init == "svd" and not self.method.keeps_weights and path is None
         lines = []

@@ -71,9 +71,9 @@ def _on_machines(asked: Request, arguments: Sequence[str]) -> Plan:
     within = None
     if any(word.startswith("--within=") for word in names.options(arguments)):
         within = asked.options.get("within", given.get("within"))
-    replicas = Replicas.of_name(asked.name, asked.name, cast(int | None, within))
-    if asked.options.get("order") is not None:
-        replicas.overlaps = False
+    topology = asked.options.get("topology")
+    order = asked.options.get("order")
+    replicas = Replicas.of_name(asked.name, asked.name, cast(int | None, within), topology=topology, order=order)
     plan = replicas.fixed(asked.plan)
     if given.devices is None:
         return plan

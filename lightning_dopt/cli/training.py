@@ -233,7 +233,8 @@ class DoptCLI(LightningCLI):
         model: Any = self.model
         if resuming.checks_resume(model):
             model.command_options = resuming.command_options(self.config["fit"])
-            model.allow_changes = self._allows_changes
+            # A command that names a checkpoint cannot mean a new experiment.
+            model.allow_changes = self._allows_changes or self.config["fit"].ckpt_path not in (None, "last")
             model.resume.expected = self.config["fit"].ckpt_path
             model.resume.new_run = "use a different --name"
             if self.config["fit"].ckpt_path != "last":

@@ -9,7 +9,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 from typing_extensions import override
 
-from lightning_dopt._earlier.defaults import suits_large_models
 from lightning_dopt._utils.random import key
 from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.comm.world import Comm, World
@@ -88,7 +87,6 @@ class EngineAssembly(EngineState):
         self.parameters = dict(parameters)
         self.lr = lr or _no_lr
         self.step = 0
-        self.began = FORMAT
         self._begun = False
         self._given = plan
         self._defaults = FORMAT
@@ -142,9 +140,9 @@ class EngineAssembly(EngineState):
             raise RefusalError(
                 "pooled: fixed ranks must all take each round; remove leave_out, patience and on_lost_peer, or use `dopt host`"
             )
-        suits_16_bits = suits_large_models(self.began)
+        rules = self.rules
         self.traits = ReplicaTraits(
-            plan, self.inner, self._roles, suits_16_bits, self.first_edition, may_step, self.scales_tables
+            plan, self.inner, self._roles, rules.suits_large_models, rules.first_edition, may_step, rules.scales_tables
         )
         self.traits.tables.replicas = self._effective_replicas
         fits_link = plan.fit_link and self._may_fit_link
@@ -240,7 +238,7 @@ class EngineAssembly(EngineState):
             halves=fits_link,
             half_precision=self._half_precision,
             with_suitable_codec=self.traits.with_suitable_codec,
-            in_shares=self.gradients_in_shares,
+            in_shares=self.rules.gradients_in_shares,
         )
 
     def _storage(self, slot: str) -> Storage:
@@ -265,8 +263,8 @@ class EngineAssembly(EngineState):
     @property
     @override
     def _half_precision(self) -> bool:
-        is_default = self.within_machine or (self.plan.is_for_slow_links and not self.is_first_pooled)
-        return is_default and suits_large_models(self.began) and mostly_16_bits(self.parameters.values())
+        is_default = self.within_machine or (self.plan.is_for_slow_links and not self.rules.first_pooled)
+        return is_default and self.rules.suits_large_models and mostly_16_bits(self.parameters.values())
 
     @property
     def has_shared_model(self) -> bool:
@@ -278,7 +276,7 @@ class EngineAssembly(EngineState):
             return False
         if any(sync.apply.at_next_send or sync.when.at_end for sync in syncs):
             return False
-        return self._may_fit_link and suits_large_models(self.began)
+        return self._may_fit_link and self.rules.suits_large_models
 
     @property
     def _may_fit_link(self) -> bool:

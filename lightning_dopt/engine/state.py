@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from lightning_dopt._earlier import defaults, formats
+from lightning_dopt._earlier.rules import Rules, keys_of, stored_rules
 from lightning_dopt._utils import later as _later
 from lightning_dopt._utils.identity import change, difference, identity, parsed
 from lightning_dopt.checkpoints.format import FORMAT, stamp
@@ -23,7 +25,6 @@ from lightning_dopt.engine.table_steps import TableSteps
 from lightning_dopt.engine.variates.replica import ControlVariates
 from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.plan import Plan
 
 
@@ -59,16 +60,8 @@ class EngineState:
     zero_rates: ZeroRates
     masked: set[str]
     fitter: LinkFitter | None
-    began: int
-    """The format of the release in which the run began."""
-    first_edition = False
-    """See :attr:`Sender.first_edition`."""
-    is_first_pooled = False
-    """Whether this run of ``pooled`` began in 0.5.0, which did not give it all defaults of ``slow_link``."""
-    scales_tables = True
-    """Whether ``Plan.scale_tables`` counts. A run that began without it continues so."""
-    gradients_in_shares = True
-    """``False`` in a run of 0.5.0 or earlier, where each rank of a machine has the error memory of whole messages."""
+    rules = Rules()
+    """The rules that the run began with."""
     variates: ControlVariates | None
     """``None`` if this run cannot need any."""
     _begun: bool
@@ -86,22 +79,26 @@ class EngineState:
         """Whether messages are adapted to weights of 16 bits."""
         raise NotImplementedError
 
-    def _load_beginning(self, state: dict[str, Any]) -> None:
-        before = self._half_precision, self.first_edition, self._has_table_steps
-        self.began = defaults.began_in(state)
-        self.first_edition = self._has_editions and state.get("first_edition", True)
-        self.is_first_pooled = self.plan.pools and state.get("first_pooled", True)
-        self.scales_tables = state.get("scales_tables", False) and type(self).scales_tables
-        if (self._half_precision, self.first_edition, self._has_table_steps) != before:
+    def take_rules(self, rules: Rules, plan: Plan | None = None) -> None:
+        """Continue with the rules of an earlier engine, and with its plan if given. The runners are built again if they must be."""
+        before = self._choices
+        changes_shares = rules.gradients_in_shares != self.rules.gradients_in_shares
+        needs_other_channels = changes_shares and (rules.gradients_in_shares or self._has_shares)
+        # A subclass may be unable to scale tables.
+        self.rules = replace(rules, scales_tables=rules.scales_tables and type(self).rules.scales_tables)
+        if plan is not None:
+            self._replace_plan(plan)
+        elif needs_other_channels or self._choices != before:
             self._replace_plan(self.plan)
 
     @property
-    def _has_table_steps(self) -> bool:
-        return self.scales_tables and TableSteps.suit(self.plan)
+    def _choices(self) -> tuple[bool, ...]:
+        """The effects of the rules on the runners of this plan."""
+        return self._half_precision, self.rules.first_edition, self._has_table_steps
 
     @property
-    def _has_editions(self) -> bool:
-        return any(isinstance(sync.outer, BoundedNesterov) for sync in self.plan)
+    def _has_table_steps(self) -> bool:
+        return self.rules.scales_tables and TableSteps.suit(self.plan)
 
     @property
     def buffer_runner(self) -> SyncRunner | None:
@@ -127,8 +124,7 @@ class EngineState:
         state = {
             **stamp(plan=self.plan),
             "defaults": self._defaults,
-            "began": self.began,
-            "scales_tables": self.scales_tables and self.plan.scale_tables,
+            **keys_of(self.rules, self.plan),
             "resolved": resolved.resolved(self.all_runners),
             "step": self.step,
             "begun": self._begun,
@@ -139,10 +135,6 @@ class EngineState:
             "clock": self.world.clock.state_dict() if self.world.clock is not None else None,
             "late": self._late_state(),
         }
-        if self._has_editions:
-            state["first_edition"] = self.first_edition
-        if self.plan.pools:
-            state["first_pooled"] = self.is_first_pooled
         if defaults.by_rank(self.plan) is not self.plan:
             state["sparse_in_two_levels"] = True
         if self._has_shares:
@@ -180,14 +172,9 @@ class EngineState:
             "step": self.step,
             "ends": dict(self.schedule.ends),
             "defaults": self._defaults,
-            "began": self.began,
-            "scales_tables": self.scales_tables and self.plan.scale_tables,
+            **keys_of(self.rules, self.plan),
             "rounds": {runner.label: runner.rounds for runner in self.all_runners},
         }
-        if self._has_editions:
-            state["first_edition"] = self.first_edition
-        if self.plan.pools:
-            state["first_pooled"] = self.is_first_pooled
         if self.fitter is not None:
             state["rung"] = self.fitter.ladder.index
             state["shortens"] = self.fitter.short is not None
@@ -201,16 +188,20 @@ class EngineState:
         plan = defaults.of_format(version, self._given)
         if "rung" in state:
             plan = defaults.adapting(plan)
-        self._continue_with(plan, version)
-        self._load_beginning(state)
-        self.step = int(state["step"])
+        self._continue_with(plan, version, stored_rules(state, plan, self.rules))
         self._load_ends(state["ends"])
-        if self.fitter is not None:
-            self.fitter.restart(self.step, state.get("rung", 0), state.get("shortens", "rung" not in state))
-        if self.buffer_sync is not None:
-            self.buffer_sync.restart(state.get("selects_buffers", False))
+        self.begin_at(int(state["step"]), state.get("rung", 0))
         for runner in self.all_runners:
             runner.rounds = int(state["rounds"].get(runner.label, 0))
+
+    def begin_at(self, step: int, rung: int = 0) -> None:
+        """Let a new engine run its plan after so many steps, on the rung with this index."""
+        self.step = step
+        if self.fitter is not None:
+            self.fitter.restart(step, rung, self.rules.shortens)
+        if self.buffer_sync is not None:
+            self.buffer_sync.restart(self.rules.selects_buffers)
+        for runner in self.all_runners:
             runner.stale = runner.depends_on_anchor and runner.sync.when.begins > self.step
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -268,14 +259,7 @@ class EngineState:
             return change(stored, defaults.of_format(state["defaults"], self._given))
         if "fitter" in state:
             plan = defaults.adapting(plan)
-        if not state.get("sparse_in_two_levels"):
-            plan = defaults.by_rank(plan)
-        self._continue_with(plan, state["defaults"])
-        self._load_beginning(state)
-        in_shares = state.get("gradients_in_shares", False)
-        if in_shares != self._has_shares:
-            self.gradients_in_shares = in_shares
-            self._replace_plan(self.plan)
+        self._continue_with(plan, state["defaults"], stored_rules(state, plan, self.rules))
         return None
 
     @property
@@ -283,16 +267,16 @@ class EngineState:
         lanes = lanes_of(gradient.runner for runners in self.gradients for gradient in runners)
         return self.plan.has_one_sender and any(isinstance(lane.channel, SiteChannel) for lane in lanes)
 
-    def _continue_with(self, plan: Plan, version: int) -> None:
-        """Switch between the given plan and its form with the defaults of format ``version``, if ``plan`` is the other one."""
+    def _continue_with(self, plan: Plan, version: int, rules: Rules) -> None:
+        """Take the rules of a stored run, and either the given plan or its form with the defaults of format ``version``."""
+        if not rules.sparse_in_two_levels:
+            plan = defaults.by_rank(plan)
         wants_given = plan is self._given
         runs_given = self.plan is self._given
         self._defaults = FORMAT if wants_given else version
-        if wants_given == runs_given:
-            return
-        if not wants_given and self.world.rank == 0:
+        if runs_given and not wants_given and self.world.rank == 0:
             _say_continues(plan, self._given)
-        self._replace_plan(plan)
+        self.take_rules(rules, None if wants_given == runs_given else plan)
 
     def _load_ends(self, ends: dict[str, int]) -> None:
         """Restore the ends of rounds. Their keys are texts of schedules, which may differ for equal schedules."""

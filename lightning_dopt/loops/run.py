@@ -130,7 +130,7 @@ class Run(RunState):
         self.timeout = check_duration("attach", "timeout", timeout)
         self._name = plan if isinstance(plan, str) else "attach"
         self._replicas = Replicas.of_name("attach", plan, within)
-        self._may_begin_late = self._replicas.overlaps
+        self._may_begin_late = self._replicas.overlaps or self._replicas.keeps_order
         self._among_ranks = self._choose_plan(plan, url, dict(site_options or {}))
         """The plan of the engine. It is :attr:`plan`, except at a site."""
         self._check_optimizers(self._among_ranks, optimizers)
@@ -185,8 +185,6 @@ class Run(RunState):
             found = machines.of_launcher()
             if machines.are_numbered():
                 self._machines = found
-        if 1 < self._among_ranks.within < self.world_size:
-            found.refuse_scattered(f"attach(within={self._among_ranks.within})")
         self._settle()
         if found.count == 1:
             return ProcessGroupWorld(self.timeout)
@@ -218,10 +216,7 @@ class Run(RunState):
         """Say why the state of a stored plan does not suit this run; nothing if it does."""
         if self.at_site:
             return ""
-        given = self._replicas.given(self._among_ranks)
-        if given.follows_machines and stored.within > 1:
-            self._machines.refuse_scattered(f"the checkpoint has replicas of {stored.within} ranks")
-        return obstacle(given, self._facts, stored)
+        return obstacle(self._replicas.given(self._among_ranks), self._facts, stored)
 
     def _make_engine(self, index: OptimizerIndex) -> Engine:
         engine_class = MachineEngine if self.at_site else Engine
@@ -532,6 +527,7 @@ class Run(RunState):
         # A run keeps the replicas that it began with, even if its ranks now lie on other machines.
         if not self.at_site and self._settle(Stored.of_engine(state["engine"])):
             self._reconnect()
+            self._watch_forward()
         if self.driver.resume_leaving_out(state.get("unstepped", ())):
             self._reconnect()
         saving.load_replica_state(self, state)
@@ -541,7 +537,7 @@ class Run(RunState):
 
     def _keep_evaluation(self) -> None:
         """Evaluate the model that a resumed run began with, since the final model depends on that."""
-        if self.engine.is_first_pooled and self._has_default_evaluation and not self.at_site:
+        if self.engine.rules.first_pooled and self._has_default_evaluation and not self.at_site:
             self._mean = MeanModel(self, "consensus")
             self.consensus = self._mean.make_consensus()
 

@@ -52,7 +52,7 @@ class Steps(StepHooks):
         self._unseen_steps = 0
         self._sync_makes_updates = any(correction.directs for correction in driver.engine.plan.corrections)
         """Whether the sync turns gradients into updates, so that clipping must come before it."""
-        self._needs_forward = bool(driver.engine.corrections) or not driver.engine.begun
+        self._needs_forward = False
         """Whether the plan acts before the forward pass."""
         self._install_hooks()
 
@@ -65,9 +65,14 @@ class Steps(StepHooks):
                 for name in names:
                     parameter: Any = driver.index.trainable[name]
                     hooks.enter_context(parameter.register_post_accumulate_grad_hook(record))
-        # A forward hook splits a compiled graph, so only plans that need one get it.
-        if self._needs_forward:
-            hooks.enter_context(self._on_forward(lambda *_: self._begin_step()))
+        self._watch_forward()
+
+    def _watch_forward(self) -> None:
+        """Add a forward hook once the plan needs one. It splits a compiled graph, so other plans get none."""
+        engine = self.driver.engine
+        if not self._needs_forward and (engine.corrections or not engine.begun):
+            self._needs_forward = True
+            self._hooks.enter_context(self._on_forward(lambda *_: self._begin_step()))
 
     def _before_step(self) -> None:
         """Begin a step that the plan counts."""

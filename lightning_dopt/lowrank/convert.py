@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Literal
 
@@ -213,9 +212,7 @@ def _accept_earlier_weights(model: nn.Module, request: Request, chosen: list[Con
     if conversions(model):
         return
     oldest = earlier_layers.before_0_5(model, request, chosen)
-    unspared = []
-    with suppress(RefusalError):  # a budget may be too small for those layers
-        unspared = choose(model, request, spares=False)
+    unspared = earlier_layers.before_0_6(model, request)
     follow = partial(_follow_earlier_weights, chosen, oldest, unspared=unspared, has_budget=request.budget is not None)
     _private.before_loading(model, follow)
 

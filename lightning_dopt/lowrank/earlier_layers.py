@@ -10,7 +10,7 @@ from typing import Any
 from torch import nn
 
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lowrank.choice import Conversion, Request, choose_as_before, ranks_of
+from lightning_dopt.lowrank.choice import Conversion, Request, choose, choose_as_before, ranks_of
 from lightning_dopt.lowrank.matrices import joined, without_wrappers
 
 Shapes = dict[str, Any]
@@ -26,6 +26,20 @@ def before_0_5(model: nn.Module, request: Request, chosen: Sequence[Conversion])
     return found
 
 
+def before_0_6(model: nn.Module, request: Request) -> list[Conversion]:
+    """Return the choice that includes first layers, heads and layers that grow."""
+    try:
+        return choose(model, request, spares=False)
+    except RefusalError:  # a budget may be too small for those layers
+        return []
+
+
+def of_run(shapes: Shapes, model: nn.Module, request: Request, chosen: list[Conversion]) -> list[Conversion]:
+    """Return the conversions that give a dense model the trained weights of a run: earlier ones, or else the ``chosen``."""
+    oldest = before_0_5(model, request, chosen)
+    return that_fit(shapes, chosen, oldest, before_0_6(model, request), request.budget is not None) or chosen
+
+
 def that_fit(
     saved: Shapes, chosen: list[Conversion], oldest: list[Conversion], unspared: list[Conversion], has_budget: bool
 ) -> list[Conversion]:
@@ -35,7 +49,7 @@ def that_fit(
         saved: The weights.
         chosen: The conversions of today.
         oldest: Those of :func:`before_0_5`.
-        unspared: The choice that includes first layers, heads and layers that grow.
+        unspared: Those of :func:`before_0_6`.
         has_budget: Whether the ranks depend on which layers are converted.
     """
     if _has_layers(saved, chosen):

@@ -14,7 +14,7 @@ from lightning_dopt.compress.base import Codec
 from lightning_dopt.corrections import Correction
 from lightning_dopt.plans.gossip import CorrectionName, Order
 from lightning_dopt.strategies.base.keywords import OptionsButWithin, ReplicaOptions
-from lightning_dopt.strategies.base.replicas import Replicas, defaults_of
+from lightning_dopt.strategies.base.replicas import Replicas
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.topology import NodeRule, UndirectedGraph
 from lightning_dopt.topology.base import Topology
@@ -63,13 +63,9 @@ class GossipStrategy(ReplicaStrategy):
     ) -> None:
         fixed_order = None if order == "auto" else order
         plan = plans.gossip(topology, codec, correction, fixed_order, sync_every, rounds, scale_tables=scale_tables)
-        # A topology counts the ranks that the user has in mind, so it gets none of the defaults for machines.
-        defaults = defaults_of("gossip" if topology is None and within != 1 else plan)
-        if within is None:
-            within = defaults.within
-        super().__init__(plan=plan, within=within, **options)
-        overlaps = order == "auto" or (order is None and defaults.overlaps)
-        self._replicas = Replicas(type(self).__name__, within, overlaps)
+        replicas = Replicas.of_name(type(self).__name__, "gossip", within, topology=topology, order=order)
+        super().__init__(plan=plan, within=replicas.within, **options)
+        self._replicas = replicas
 
 
 class WeightedGossipStrategy(ReplicaStrategy):

@@ -31,6 +31,8 @@ class LinkRounds(ABC):
     """The address of the run's store, if it has one."""
     began_earlier = False
     """Whether that store has a run of 0.1.0, which keeps its defaults."""
+    shapes: Mapping[str, list[int]] | None = None
+    """The shapes of the weights that the run in that store trains, if it had a model when this machine entered."""
 
     @property
     @abstractmethod

@@ -9,6 +9,7 @@ import torch
 
 import lightning_dopt as dopt
 from lightning_dopt import Plan, Simulation, Sync, plans
+from lightning_dopt._earlier.rules import Rules
 from lightning_dopt.comm import lockstep
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.topology import Hierarchical, OnePeerExponential, Ring
@@ -80,7 +81,7 @@ def test_machines_equal_single_ranks_with_their_batches(name):
     if has_gradients_in_shares(machines):
         # test_shares_of_whole_blocks_change_no_bit covers the shares. A run of 0.5.0 continues without them.
         assert leaving(machines, DEVICES) <= 1.1 * leaving(single, 1)
-        with mock.patch.object(dopt.Engine, "gradients_in_shares", False):
+        with mock.patch.object(dopt.Engine, "rules", Rules(gradients_in_shares=False)):
             machines = simulation(across, count * DEVICES, per_machine=DEVICES).run(STEPS).finish()
     if across.has_one_sender:
         assert torch.equal(weights(machines)[::DEVICES], weights(single))
@@ -124,7 +125,7 @@ def resume(resumed, whole):
 @pytest.mark.parametrize("in_shares", [True, False])
 def test_a_resumed_run_keeps_the_senders_of_its_gradients(in_shares):
     plan = plans.compressed_ddp().across_machines(2)
-    with mock.patch.object(dopt.Engine, "gradients_in_shares", in_shares):
+    with mock.patch.object(dopt.Engine, "rules", Rules(gradients_in_shares=in_shares)):
         whole = simulation(plan, 6).run(3)
     resumed = simulation(plan, 6)
     resume(resumed, whole)

@@ -62,6 +62,17 @@ def test_moving_averages_and_constants_are_not_sent_but_the_final_model_has_thei
         assert model.equal(other)
 
 
+def test_a_planned_run_sends_no_moving_average_either():
+    def job(_):
+        strategy = dopt.PlannedStrategy(link=dopt.Link(mbit=0.01), link_step_seconds=0.1)
+        entry = fit(strategy, Buffered(CONSTANT[0]), steps=48)
+        assert strategy.engine.buffer_sync.selects
+        assert strategy.choice.best.method != "ddp"
+        return entry.bytes
+
+    assert max(on_ranks(job)) < TABLE_BYTES
+
+
 def sending_all(restart=BufferSync.restart):
     """As releases did before there were reviews."""
     return mock.patch.object(BufferSync, "restart", lambda self, selects: restart(self, False))

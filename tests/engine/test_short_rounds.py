@@ -52,6 +52,12 @@ def test_they_are_taken_where_they_cost_less_than_they_save(times, wins):
     assert seen[-1] == wins
 
 
+def test_times_between_the_two_thresholds_change_nothing():
+    between = [QUIET._replace(travel=0.0275)] * 5000
+    assert not any(choices(between))
+    assert all(list(choices([QUIET] * 50 + between))[49:])
+
+
 def test_one_late_message_does_not_end_them():
     assert all(list(choices([QUIET] * 50 + [QUIET._replace(travel=5.0)] + [QUIET] * 10))[49:])
 

@@ -58,7 +58,7 @@ def test_each_difference_is_named_with_both_ways_on(capsys) -> None:
     before = Path(LAST).read_bytes()
     cases = {
         "--model.lr 1e-5": ("--model.lr at its default, not 1e-05", "--allow_changes"),
-        f"--model.lr 1e-5 --ckpt_path {LAST}": ("--model.lr at its default, not 1e-05", "--allow_changes"),
+        f"--model.seed 1 --ckpt_path {LAST}": ("--model.seed 0, not 1", "dopt export"),
         "--data.aa original": ("--data.aa", "--allow_changes"),
         "--trainer.strategy gossip": ("slow_link, not gossip", "--allow_changes"),
         "--trainer.gradient_clip_val 1": ("gradient_clip_val", "--allow_changes"),
@@ -77,6 +77,13 @@ def test_each_difference_is_named_with_both_ways_on(capsys) -> None:
     again = f"{IMAGES} --name next --model.name start --model.pretrained true"
     assert "rank 0.25, not 0.5" in refusal(f"{again} {LOW_RANK} 0.5", capsys)
     assert "LowRank, not without it" in refusal(again, capsys)
+
+
+def test_a_named_checkpoint_continues_with_other_options() -> None:
+    dopt(IMAGES)
+    dopt(f"{IMAGES} --ckpt_path {LAST} --trainer.gradient_clip_val 1 --model.lr 1e-5 --trainer.max_steps 4")
+    assert saved()["global_step"] == 4
+    assert min(saved()["lr_schedulers"][0]["base_lrs"]) == 1e-5
 
 
 def test_the_arguments_of_a_strategy_count_unless_they_follow_the_machines(capsys) -> None:

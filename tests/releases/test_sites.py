@@ -1,6 +1,7 @@
 """The second promise for runs of sites: a store and its sites' checkpoints continue as their release continued them."""
 
 import json
+import shutil
 import zipfile
 from functools import partial
 from pathlib import Path
@@ -86,6 +87,17 @@ def test_a_hosted_script_is_exported_and_resumes_from_its_machines_checkpoints(n
         assert outcome.batches[0].step >= expected["step"]
         assert outcome.result[1] == scripts.EPOCHS
     torch.testing.assert_close(host.result[0], other.result[0], rtol=0, atol=0)
+
+
+def test_a_new_machine_takes_the_low_rank_layers_of_an_earlier_run(tmp_path):
+    zipfile.ZipFile(scripts.archive("format5_low_rank")).extractall(tmp_path)
+    shutil.rmtree(tmp_path / "machine1")
+    host, new = hosted_scripts.hosted(partial(scripts.script, make=scripts.Factored), tmp_path)
+    assert "Restored all states" not in new.said
+    assert new.batches
+    assert "net.1.a" in new.result[0]
+    assert host.result[1] == new.result[1] == scripts.EPOCHS
+    torch.testing.assert_close(host.result[0], new.result[0], rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("version", [3, 4, 5, 6])

@@ -85,7 +85,7 @@ def test_the_schedules_of_another_method_do_not_reach_a_run_with_fewer_ranks(tmp
         for name in ("gossip", "slow_link"):
             made = trainer("slow_link", max_steps=8)
             made.fit(Regressor(wide, adam), regression(256), ckpt_path=tmp_path / f"{name}.ckpt")
-            engines[name] = (made.strategy.engine.step, made.strategy.engine.first_edition)
+            engines[name] = (made.strategy.engine.step, made.strategy.engine.rules.first_edition)
         return engines
 
     on_ranks(save, 4, timeout=200)
@@ -144,21 +144,20 @@ def test_ranks_in_cyclic_order_are_not_taken_for_machines():
         made = trainer(strategy, 2, num_nodes=2, max_steps=2, plugins=[Cyclic()])
         with listening() as lines:
             made.fit(Regressor(), regression())
-        return "\n".join(lines)
+        return made.strategy.plan.within, "not consecutive" in "".join(lines)
+
+    def attach(**options):
+        module = Regressor()
+        with listening() as lines, dopt.attach(module, module.configure_optimizers(), "powersgd", **options) as run:
+            return run.plan.within, "not consecutive" in "".join(lines)
 
     def job(rank):
         os.environ.update(NODE_RANK=str(rank % 2), LOCAL_RANK=str(rank // 2))
-        for strategy in ("slow_link", "gossip", "compressed_ddp", dopt.DiLoCoStrategy(within=2)):
-            with pytest.raises(ValueError, match=r"not consecutive.*--distribution=block.*within=1"):
-                train(strategy)
-        module = Regressor()
-        with listening() as lines, dopt.attach(module, module.configure_optimizers(), "gossip") as run:
-            assert run.plan.within == 1
-        return train(dopt.GossipStrategy(within=1)), "\n".join(lines)
+        by_default = [*map(train, ("slow_link", "gossip", "compressed_ddp")), attach()]
+        as_asked = [train(dopt.DiLoCoStrategy(within=2)), attach(within=2)]
+        return by_default, as_asked, train(dopt.GossipStrategy(within=1))
 
-    in_trainer, in_loop = on_ranks(job, 4, timeout=200)[0]
-    assert "rank 0 sent" in in_trainer
-    assert "not consecutive" in in_loop
+    assert on_ranks(job, 4, timeout=200)[0] == ([(1, True)] * 4, [(2, True)] * 2, (1, False))
 
 
 def test_replicas_follow_the_launcher_and_not_the_number_of_devices():

@@ -1,5 +1,6 @@
 """A strategy is a guest in the user's project: it adds no rows to the log, no checkpoints to a folder, and few lines."""
 
+import csv
 import logging
 import multiprocessing
 import warnings
@@ -7,7 +8,7 @@ from collections import Counter
 
 import pytest
 from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.loggers import Logger
+from lightning.pytorch.loggers import CSVLogger, Logger
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -92,6 +93,15 @@ def test_our_numbers_have_rows_if_the_module_logs_nothing():
     assert [step for step, _ in rows] == [*range(1, 16, 2), 16]
     assert [row["comm/bytes"] for _, row in rows[:-1]] == [4 * 49 * steps for steps in range(2, 17, 2)]
     assert rows[-1][1]["comm/total_bytes"] == total
+
+
+def test_a_logger_of_lightning_ends_with_all_bytes(tmp_path):
+    def job(rank):
+        return fitted("gossip", {"on_step": True}, logger=CSVLogger(tmp_path, "", "")).strategy.ledger.total
+
+    total, _ = on_ranks(job)
+    *_, last = csv.DictReader((tmp_path / "metrics.csv").read_text().splitlines())
+    assert float(last["comm/total_bytes"]) == total
 
 
 def test_a_hosted_machine_keeps_the_columns_equally_long(tmp_path):

@@ -3,6 +3,7 @@
 import itertools
 from dataclasses import replace
 from functools import cache
+from importlib import import_module
 
 import pytest
 from torch import nn
@@ -101,9 +102,18 @@ def test_a_name_is_its_class_without_arguments(name):
         ({"on_lost_peer": "continue"}, 1, "atc"),
     ],
 )
-def test_an_option_of_gossip_changes_only_what_it_names(options, within, order):
-    plan = settle(given_by(dopt.GossipStrategy(**options)), facts())
-    assert (plan.within, plan.syncs[-1].apply.order) == (within, order)
+def test_an_option_of_gossip_changes_only_what_it_names(options, within, order, monkeypatch):
+    found = [settle(given_by(dopt.GossipStrategy(**options)), facts())]
+    if options.keys() <= {"within"}:
+        of_attach = Replicas.of_name("attach", "gossip", options.get("within"))
+        found.append(settle(of_attach.given(of_attach.fixed(plans.gossip())), facts()))
+        found.append(settle(given_by(dopt.ReplicaStrategy(plan="gossip", **options)), facts()))
+    if "auto" not in options.values() and options.keys().isdisjoint(["timeout", "on_lost_peer"]):
+        command = import_module("lightning_dopt.cli.simulate")
+        monkeypatch.setattr(command, "comparison", lambda asked: found.append(asked.plan) or "")
+        words = [f"--{name}={value}" for name, value in options.items()]
+        command.simulate(["gossip", "-n", "4", "--devices", "2", "--parameters", "1M", *words])
+    assert {(plan.within, plan.syncs[-1].apply.order) for plan in found} == {(within, order)}
 
 
 def test_gossip_does_not_overlap_under_manual_optimization():

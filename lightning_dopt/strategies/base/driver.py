@@ -143,8 +143,10 @@ class LoopDriver:
 
     def reconnect(self) -> None:
         """Replace the engine by one for the module's present weights and trainable parameters."""
+        rules = self.engine.rules
         self.close_engine()
         self._connect()
+        self.engine.take_rules(rules)
 
     def watch_again(self) -> None:
         """Before the first step, forget which weights are left out, since hooks have changed the module."""

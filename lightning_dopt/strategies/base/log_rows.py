@@ -103,10 +103,14 @@ class LogRows:
         trainer = self._trainer
         self._write_held_rows()
         trainer.callback_metrics[_TOTAL] = trainer.logged_metrics[_TOTAL] = self.latest[_TOTAL] = exact(total)
-        if self._feeds_report:
-            self._write({_TOTAL: float(total)}, max(0, trainer.global_step - 1))
-        elif self._is_module_silent:
+        if self._is_module_silent and not self._feeds_report:
             self._write(self._as_row(self.latest), _private.logged_step(trainer))
+            return
+        for logger in trainer.loggers:
+            # The logger of a library may make a table, in which one longer column is an error.
+            takes_any_row = type(logger).__module__.partition(".")[0] in ("lightning", "pytorch_lightning")
+            if takes_any_row or self._feeds_report:
+                logger.log_metrics({_TOTAL: float(total)}, step=max(0, trainer.global_step - 1))
 
     def on_exception(self) -> None:
         """Write the rows of a run that ends in its first epoch."""

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from lightning_dopt.comm import hosting, plain
-from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 
 SCATTERED = "the ranks of a machine are not consecutive; start them in blocks, as with `srun --distribution=block`"
@@ -39,11 +38,6 @@ class Machines:
     def sharing_a_link(self) -> int:
         """The number of consecutive ranks behind one link; 1 on a single machine, where each rank counts its own bytes."""
         return self.size if self.count > 1 else 1
-
-    def refuse_scattered(self, option: str, alternative: str = "") -> None:
-        """Refuse an option that takes consecutive ranks for one machine, if they are not."""
-        if self.is_scattered:
-            raise RefusalError(f"{option}: {SCATTERED}{alternative}")
 
 
 def of_launcher() -> Machines:

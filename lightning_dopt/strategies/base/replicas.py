@@ -44,6 +44,9 @@ class Replicas:
         overlaps: Whether gossip between machines is sent while they compute.
     """
 
+    keeps_order = False
+    """See :class:`~.settle.Given`."""
+
     def __init__(self, owner: str, within: Within, overlaps: bool = False) -> None:
         if isinstance(within, str) and within != "auto":
             raise RefusalError(f"{owner}(within={within!r}): must be 'auto' or the number of ranks on a machine")
@@ -55,10 +58,19 @@ class Replicas:
         self._arranged: Plan | None = None
 
     @classmethod
-    def of_name(cls, owner: str, plan: object, within: Within) -> Replicas:
-        """Return the options of a call that may have the name of a method as its plan."""
+    def of_name(
+        cls, owner: str, plan: object, within: Within, *, topology: object = None, order: object = None
+    ) -> Replicas:
+        """Return the options of a call that may have the name of a method as its plan, with its topology and order if given."""
         defaults = defaults_of(plan)
-        return cls(owner, defaults.within if within is None else within, defaults.overlaps)
+        if plan == "gossip" and topology is not None:
+            # A topology counts the ranks that the user has in mind, so it gets none of the defaults for machines.
+            defaults = Defaults()
+        is_order_open = order is None and defaults.overlaps
+        overlaps = order == "auto" or (is_order_open and within != 1)
+        replicas = cls(owner, defaults.within if within is None else within, overlaps)
+        replicas.keeps_order = is_order_open
+        return replicas
 
     def fixed(self, plan: Plan) -> Plan:
         """Return the plan with the number of ranks per replica that the user has given, if any."""
@@ -70,7 +82,7 @@ class Replicas:
         """Return what the user has asked for, from the user's plan or from the last result of :meth:`settle`."""
         if plan is self._arranged and self._given is not None:
             plan = self._given
-        return Given(plan, self.within, self.overlaps)
+        return Given(plan, self.within, self.overlaps, self.keeps_order)
 
     def settle(self, given: Given, facts: Facts, stored: Stored | None = None) -> Plan:
         """Return the plan that runs, and remember where it has come from."""
@@ -89,6 +101,8 @@ def tell(name: str, given: Given, facts: Facts, plan: Plan) -> None:
         )
     if facts.machines.is_scattered and given.follows_machines:
         rank_zero_warn(f"{name}: each rank is a replica that sends over the link, since {SCATTERED}")
+    elif facts.machines.is_scattered and 1 < plan.within < facts.machines.count:
+        rank_zero_warn(f"{name}: with within={plan.within}, all gradients cross the link, since {SCATTERED}")
     if plan.within == 1 and new.within > 1:
         rank_zero_info(f"{name}: the resumed run continues as it began, with a replica on each device")
         return

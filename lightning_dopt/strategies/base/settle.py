@@ -42,6 +42,8 @@ class Given:
     """``"auto"`` makes each machine one replica. ``None`` does so if the plan keeps all replicas equal."""
     overlaps: bool = False
     """Whether gossip between machines may be sent while they compute."""
+    keeps_order: bool = False
+    """Whether a stored run that does so continues to, although a new one would not."""
 
     @property
     def follows_machines(self) -> bool:
@@ -174,7 +176,7 @@ def _as_begun(new: _Choices, given: Given, facts: Facts, stored: Stored) -> _Cho
     choices = _Choices()
     if given.follows_machines:
         choices = replace(choices, within=stored.within)
-    if given.overlaps:
+    if given.overlaps or given.keeps_order:
         choices = replace(choices, overlaps=any(each.get("order") == "awc" for each in stored.arguments("Blocking")))
     # If there are two, the first is the mean within a machine, and has buckets of the usual size.
     for gradients in list(stored.arguments("Gradients"))[-1:]:

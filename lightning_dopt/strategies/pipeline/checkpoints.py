@@ -15,6 +15,7 @@ from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.checkpoints.rank_reader import Main
 from lightning_dopt.checkpoints.resume import ExactResume, ordinary
 from lightning_dopt.lightning import TrainerFn, _private, rank_zero_warn
+from lightning_dopt.strategies.base.settle import Stored
 from lightning_dopt.strategies.local_learning.attachment import give_optimizer_state, take_optimizer_state
 from lightning_dopt.strategies.pipeline.absent import is_absent
 from lightning_dopt.strategies.pipeline.ranks import PipelineRanks
@@ -179,6 +180,13 @@ class PipelineCheckpoints:
         ranks, _, plan = stored.partition(", ")
         same_plan = plan == "None" if s.plan is None else is_text_of(plan, s.plan)
         return ranks == s.layout.partition(", ")[0] and (not plan or same_plan)
+
+    @property
+    def restored_plan(self) -> Stored | None:
+        """The plan between the pipelines in the state that :meth:`load` has read."""
+        if self._restored is None or self._restored["replica"] is None:
+            return None
+        return Stored.of_engine(self._restored["replica"]["engine"])
 
     def restore(self) -> None:
         """Restore the pipeline's state that :meth:`load` has read, if any."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -31,9 +32,11 @@ from lightning_dopt.lightning import (
 from lightning_dopt.plan import Plan
 from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
+from lightning_dopt.strategies.base.clipping import clips_for, largest_norm
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.facts import shared_facts
 from lightning_dopt.strategies.base.meter import log_ledger
+from lightning_dopt.strategies.base.settle import Facts, Given, settle
 from lightning_dopt.strategies.base.whole import around_loops
 from lightning_dopt.strategies.local_learning import LocalBlocks, LocalRule
 from lightning_dopt.strategies.local_learning.attachment import attached, example_of
@@ -302,9 +305,9 @@ class PipelineStrategy(PipelineEvaluation):
             return
         assert self.parts is not None
         self.world.ledger = self.ledger
-        self.driver = self.replicas = PipelineReplicas(
-            trainer, self.plan or MEAN_GRADIENT, self.world, self.parts.foreign
-        )
+        facts = Facts(module=trainer.lightning_module, clip=largest_norm(trainer))
+        plan = settle(Given(self.plan or MEAN_GRADIENT), facts, self._checkpoints.restored_plan)
+        self.driver = self.replicas = PipelineReplicas(trainer, plan, self.world, self.parts.foreign)
         self.driver.check()
 
     def _patch(self, module: LightningModule, trainer: Any, fitting: bool) -> None:
@@ -369,12 +372,20 @@ class PipelineStrategy(PipelineEvaluation):
         if self.replicas is not None:
             self.replicas.watch_gradients()
 
+    def _then_clip(self, closure: Callable[[], Any], optimizer: Optimizer) -> Any:
+        """Clip by the norm over all stages. The plan would see only this rank's."""
+        loss = closure()
+        self.precision_plugin.clip_grad_by_norm(optimizer, self._trainer.gradient_clip_val)
+        return loss
+
     @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Step an optimizer with the parameters of this rank's stages."""
         assert self.pipeline is not None
         assert self.lightning_module is not None
         if self.replicas is not None:
+            if clips_for(self._trainer, self.replicas.engine.plan):
+                closure = partial(self._then_clip, closure, optimizer)
             closure = self.replicas.wrap(closure, optimizer)
         out = super().optimizer_step(optimizer, closure, model, **kwargs)
         if self.replicas is not None:

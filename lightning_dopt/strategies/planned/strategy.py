@@ -350,9 +350,7 @@ class PlannedStrategy(ReplicaStrategy):
         self._connect()
         engine = self.engine
         assert engine is not None
-        beginning = {"began": old.began, "first_edition": old.first_edition, "first_pooled": False}
-        beginning["scales_tables"] = old.scales_tables
-        engine.load_schedules({"step": old.step, "ends": {}, "rounds": {}, **beginning})
+        engine.begin_at(old.step)
         self._fit_signals_to_plan()
         if self.evaluate != "local":
             warn_of_averages(self.plan, self.world_size, self._trainer.callbacks)

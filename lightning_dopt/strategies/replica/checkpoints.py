@@ -94,14 +94,11 @@ class ReplicaCheckpoints:
         with replica_files.same_format(self._restored_from, {}):
             return Stored.of_engine(self._restored["engine"])
 
-    def restored_manual_state(self) -> tuple[Rhythm, bool]:
-        """Return the rhythm with which manual optimization begins, and whether ``manual_backward`` averages gradients."""
-        if self._restored is None:
-            return Rhythm(), True
-        stored = self._restored.get("manual")
-        if stored is None:
-            return Rhythm(), False
-        return Rhythm(**stored["rhythm"]), stored["averages_early"]
+    def restored_rhythm(self) -> Rhythm:
+        """Return the rhythm with which manual optimization begins."""
+        if self._restored is None or self._restored.get("manual") is None:
+            return Rhythm()
+        return Rhythm(**self._restored["manual"]["rhythm"])
 
     # ------------------------------------------------------------------ while training
 
@@ -294,7 +291,7 @@ class ReplicaCheckpoints:
         engine.run(engine.wait_pending())
         manual = None
         if strategy.rhythm is not None:
-            manual = {"rhythm": asdict(strategy.rhythm), "averages_early": strategy.averages_early}
+            manual = {"rhythm": asdict(strategy.rhythm), "averages_early": engine.rules.averages_early}
         return {
             "state_dict": self._state_dict(),
             "manual": manual,
@@ -445,7 +442,7 @@ class ReplicaCheckpoints:
         assert engine is not None
         with replica_files.same_format(self._restored_from, {}):
             self._check_buffers(state["averages_buffers"], engine.buffer_runner is not None)
-            engine.load_state_dict(state["engine"])
+            engine.load_state_dict(state["engine"] | {"manual": state.get("manual")})
             if self.strategy.pacer is not None and state.get("pace") is not None:
                 self.strategy.pacer.load_state_dict(state["pace"])
 

@@ -28,18 +28,6 @@ def given_by(strategy: ReplicaStrategy) -> Given:
     return given
 
 
-def given_on_machines(strategy: ReplicaStrategy) -> Given:
-    """Return the same once the ranks are connected.
-
-    Raises:
-        ValueError: the ranks that would form a replica are on different machines.
-    """
-    given = given_by(strategy)
-    if given.follows_machines or 1 < given.plan.within < strategy.world_size:
-        strategy.machines.refuse_scattered(strategy._name_in_notices, ", or pass within=1 for a replica on each rank")
-    return given
-
-
 def facts_of(strategy: ReplicaStrategy) -> Facts:
     """Return the facts of a fit, but for the sizes of its data."""
     return Facts(strategy.machines, strategy.lightning_module, largest_norm(strategy._trainer))
@@ -52,7 +40,7 @@ def announced_plan(strategy: ReplicaStrategy) -> Plan:
 
 def plan_of_fit(strategy: ReplicaStrategy, stored: Stored | None) -> Plan:
     """Return the plan that runs, and tell the user what was filled in. Collective."""
-    given = given_on_machines(strategy)
+    given = given_by(strategy)
     facts = facts_of(strategy)
     if uncounted(given.plan) and stored is None:
         facts = replace(facts, examples=examples_of_ranks(strategy._trainer))

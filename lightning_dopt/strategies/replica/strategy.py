@@ -153,8 +153,6 @@ class ReplicaStrategy(Collectives):
     """The weights that require a gradient, and that the plan leaves out since nothing steps them."""
     rhythm: Rhythm | None = None
     """Under manual optimization, the history of the counting optimizer."""
-    averages_early = True
-    """Whether ``manual_backward`` averages gradients. It does not in a run that 0.5.0 began."""
     _manual: ManualSteps | None = None
     _batch_norm: BatchNormGroup | None = None
     _changes: Changes | None = None
@@ -205,8 +203,6 @@ class ReplicaStrategy(Collectives):
             raise RefusalError(f"{name}(within={within!r}): arranges its ranks by itself; remove within")
         named = syncs[0] if len(syncs) == 1 and plan is None else plan
         self._replicas = Replicas.of_name(name, named, within)
-        if within == 1:
-            self._replicas.overlaps = False
         self.plan: Plan = self._replicas.fixed(given_plan(name, syncs, plan))
         self.plan = self.plan.with_options(state_dtype=state_dtype, shard_outer=shard_outer, last_round=last_round)
         if pace is not None:  # slow ranks skip the steps between rounds, so these must be known
@@ -286,7 +282,7 @@ class ReplicaStrategy(Collectives):
 
     def _given_for(self, checkpoint: dict[str, Any]) -> Given:
         """Return the plan with which this strategy would continue a checkpoint."""
-        return settling.given_on_machines(self)
+        return settling.given_by(self)
 
     @property
     def _name_in_notices(self) -> str:
@@ -341,7 +337,7 @@ class ReplicaStrategy(Collectives):
 
         self.rhythm = None
         if self._follows_any_step and not module.automatic_optimization:
-            self.rhythm, self.averages_early = self._checkpoints.restored_manual_state()
+            self.rhythm = self._checkpoints.restored_rhythm()
         self._connect()
         assert self.driver is not None
         assert self._changes is not None
@@ -353,6 +349,8 @@ class ReplicaStrategy(Collectives):
             check_late_steps(self.leave_out, module, trainer)
         # This may restore the plan that the run began with, so the check comes after it.
         self._checkpoints.begin()
+        if self._resumed:
+            self._connect_manual_steps(self.driver)
         self.driver.check()
 
         self._agreement = Agreement(self, self.driver, self._flags, self._changes, self._watch)
@@ -409,9 +407,13 @@ class ReplicaStrategy(Collectives):
         self._has_local_steps = self.driver.idle and not measures_steps and not self.driver.index.several
         if self.pacer is not None:
             self.pacer.engine = self.engine
+        self._connect_manual_steps(self.driver)
+
+    def _connect_manual_steps(self, driver: PlanDriver) -> None:
+        self._close_manual_steps()
         if self.rhythm is not None:
-            count = partial(self._sync_parameters, self.driver)
-            self._manual = ManualSteps(self.driver, self.rhythm, count, self.averages_early)
+            count = partial(self._sync_parameters, driver)
+            self._manual = ManualSteps(driver, self.rhythm, count, driver.engine.rules.averages_early)
 
     def _close_manual_steps(self) -> None:
         manual, self._manual = self._manual, None

@@ -31,6 +31,7 @@ from lightning_dopt.lightning import (
     Precision,
     TrainerFn,
     _private,
+    rank_zero_warn,
 )
 from lightning_dopt.optim import Dion2
 from lightning_dopt.plan import Plan
@@ -38,6 +39,7 @@ from lightning_dopt.processes import hosted_nodes
 from lightning_dopt.processes.devices import unbind_gloo_from_device
 from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
+from lightning_dopt.strategies.base.machines import SCATTERED
 from lightning_dopt.strategies.base.meter import log_ledger
 from lightning_dopt.strategies.base.whole import around_loops, wait_for_all
 from lightning_dopt.strategies.sharded import _lightning, guards, start
@@ -265,8 +267,8 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         if fitting:
             guards.refuse_callbacks(trainer.callbacks)
             guards.refuse_sparse_gradients(module)
-            if self._uses_nodes:
-                self.machines.refuse_scattered(type(self).__name__)
+            if self._uses_nodes and self.machines.is_scattered:
+                rank_zero_warn(f"{type(self).__name__}: the traffic within a node crosses the link, since {SCATTERED}")
         self._hooks.keep(module)
         with self._name_failed_rank("start of the shards"):
             self._shard(module)

@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
 
@@ -111,6 +112,8 @@ def _refuse_pruning(trainer: Any) -> None:
 class AtSite(BaseStrategy):
     """The rounds between sites, on top of the strategy that trains within one. See :class:`SiteStrategy`."""
 
+    run_shapes: dict[str, list[int]] | None = None
+    """See :attr:`LinkRounds.shapes`."""
     _joins_hosted_runs = True
 
     def __init__(
@@ -229,6 +232,7 @@ class AtSite(BaseStrategy):
         _, self._resume.run_number = series.split(url)
         self.began_earlier = rounds.enter(url, options, self.store_options)
         self.site_number = rounds.loaders.number
+        self.run_shapes = self._run(partial(self._of_stored_model, "shapes"))
         rounds.loaders.shares_epochs = rounds.rules.has_calendar
         self._undo_watch = rounds.loaders.watch(trainer)
         if rounds.rules.has_calendar:
@@ -243,14 +247,14 @@ class AtSite(BaseStrategy):
             assert self._rounds is not None
             if self._rounds.is_undone(path):
                 path = None
-            path = self._restart.choose(path, self._run(self._stored_run))
+            path = self._restart.choose(path, self._run(partial(self._of_stored_model, "creator")))
         return super().agree_on_checkpoint(trainer, path)
 
-    async def _stored_run(self) -> str | None:
-        """Return the token that identifies the run; ``None`` if it has no model yet."""
+    async def _of_stored_model(self, entry: str) -> Any:
+        """Return an entry of the description of the run's model; ``None`` if the run has no model yet."""
         assert self._rounds is not None
         model = await self._rounds.entry.source.read_whole(MODEL)
-        return None if model is None else str(json.loads(model)["creator"])
+        return None if model is None else json.loads(model)[entry]
 
     @override
     def setup(self, trainer: Any) -> None:

@@ -9,6 +9,7 @@ from typing import Any, Literal
 import torch
 
 from lightning_dopt._earlier.formats import migrated
+from lightning_dopt._earlier.rules import Rules
 from lightning_dopt._utils.identity import identity
 from lightning_dopt.comm.world import Comm, SyncError
 from lightning_dopt.engine import Engine
@@ -37,7 +38,7 @@ class ElasticEngine(Engine):
     """
 
     shares_start = False  # members get their start from the quorum
-    scales_tables = False  # the engine does not know the members of the next round
+    rules = Rules(scales_tables=False)  # the engine does not know the members of the next round
 
     def after_step(self) -> Comm[None]:
         """Count the step."""
