@@ -56,7 +56,7 @@ class Option:
 def options(job: Job, link: float) -> dict[str, list[Option]]:
     """Return the options of each row."""
     shapes = shapes_of(job)
-    rung = forecast(plans.slow_link(), MACHINES, shapes, 128, link_of(shapes, link), 1.0).rung
+    rung = forecast(plans.slow_link(), MACHINES, shapes, 128, link_of(shapes, link), 1.0, short_rounds=True).rung
     assert rung is not None
     usual = RUNGS[0] if rung == SHORT else rung
     shortest = RUNGS[0] if job.mostly_tables else SHORT

@@ -42,6 +42,16 @@ class Rules:
         """Whether the run may avoid means in float32, and adapts its messages to weights of 16 bits."""
         return self.began > 4
 
+    @property
+    def knows_latency(self) -> bool:
+        """Whether the ladder tells latency from bandwidth, and counts the waits for what travels beside a message."""
+        return self.began > 6
+
+    @property
+    def weighs_updates(self) -> bool:
+        """Whether ``pooled`` takes longer rounds only if they save more time than they cost in updates."""
+        return self.began > 6
+
 
 def stored_rules(state: Mapping[str, Any], plan: Any, present: Rules) -> Rules:
     """Read the rules of a stored run.

@@ -140,7 +140,11 @@ class RankReader:
         if not everywhere:
             sent = entry if self.ranks.global_rank == first else None
             entry = disks.gather(sent)[first]
-        return Main(path, state, entry, self._places(path, meant.real_path), everywhere, disks, read)
+        places = self._places(path, meant.real_path)
+        if entry and tag in entry:
+            earlier = {name for place in places for name in replica_files.saved_as(place, str(entry[tag]))}
+            places += sorted(earlier.difference(map(replica_files.resolve, places)))
+        return Main(path, state, entry, places, everywhere, disks, read)
 
     def _places(self, path: Any, real_path: str) -> list[str]:
         """Return the paths next to which the ranks' files may be, given the real path on the rank that has the main file."""

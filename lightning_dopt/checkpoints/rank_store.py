@@ -18,6 +18,7 @@ from lightning_dopt.checkpoints.background import Background
 from lightning_dopt.checkpoints.copies import snapshot
 from lightning_dopt.checkpoints.disks import Disks
 from lightning_dopt.checkpoints.format import FORMAT
+from lightning_dopt.checkpoints.orphans import Orphans
 from lightning_dopt.checkpoints.rank_reader import STAMP, RankReader, State, StoringRanks
 from lightning_dopt.checkpoints.rank_reader import Main as Main
 from lightning_dopt.checkpoints.sharing import SharedDisks
@@ -51,6 +52,8 @@ class _SaveProposal(NamedTuple):
     """The path of the main file, and the folders that it may be relative to."""
     tag: str
     removed: _Removals
+    renamed: list[str]
+    """The saves at this path that stay, because their main file has another name now."""
     is_large: bool
     """Whether the rank's file would be worth references."""
 
@@ -70,6 +73,10 @@ class RankStore(RankReader):
         """Removes this rank's other files of a checkpoint, such as its shards."""
         self._removed: _Removals = []
         self._committed: set[str] = set()
+        self.commits = 0
+        """The number of saves that all ranks have completed together."""
+        self._orphans = Orphans()
+        self._renamed: list[str] = []
         self._shared = SharedDisks()
         self.witness = whole_files.Witness()
         self._background: Background | None = None
@@ -173,12 +180,14 @@ class RankStore(RankReader):
         ranks = self.ranks
         # The last save must be complete before any files are removed.
         whole_files.finish(ranks.checkpoint_io)
+        removed = self._take_removed()
         if ranks.global_rank == 0:
             replica_files.announce(path)
         proposal = _SaveProposal(
             location=(str(path), own_paths.bases()),
             tag=self.saves.new(step),
-            removed=self._take_removed(),
+            removed=removed,
+            renamed=self._orphans.renamed_from(str(path)),
             is_large=whole_files.keeps_everything(ranks.checkpoint_io) and references.worth_it(own),
         )
         proposals = disks.gather_records(proposal)
@@ -186,6 +195,7 @@ class RankStore(RankReader):
         first = proposals[min(proposals)]
         path = self._translate(path, *first.location)
         self._remove_here(first.removed, path)
+        self._renamed = first.renamed
         save = Save(path, first.tag, complete=len(proposals) == ranks.world_size, ranks=tuple(proposals))
         return save, all(each.is_large for each in proposals.values())
 
@@ -209,8 +219,16 @@ class RankStore(RankReader):
             # Ranks could not agree on this save, so the files of the one before stay.
             return
         self._committed.add(save.path)
+        self.commits += 1
+        if self._can_judge_orphans(save.path):
+            self._orphans.add(save.path, save.tag)
         with warns_on_error(f"{save.path} is saved, but files of the save before stay"):
-            self.saves.keep_latest(save.path, save.tag, self.ranks.checkpoint_io)
+            self.saves.keep_latest(save.path, save.tag, self.ranks.checkpoint_io, self._renamed)
+
+    def _can_judge_orphans(self, path: str) -> bool:
+        """Return whether this rank has a main file that it can search, and not a folder of shards or a custom format."""
+        is_usual_file = whole_files.keeps_everything(self.ranks.checkpoint_io) and self.remove_more is None
+        return self.ranks.global_rank == 0 and is_usual_file and whole_files.is_local(path)
 
     def commit_state(self, save: Save, main: State, write: Callable[[State, Any], None], options: Any) -> None:
         """:meth:`commit` with the contents of the main file, which gets its name when the files of all ranks are complete."""
@@ -293,7 +311,7 @@ class RankStore(RankReader):
 
     def _take_removed(self) -> _Removals:
         removed, self._removed = self._removed, []
-        return removed
+        return removed + self._orphans.take()
 
     def _remove_here(self, removed: _Removals, written: str | None) -> None:
         """Repeat removals on this rank's disk. The folder of the checkpoint ``written`` stays, since ranks write into it now."""

@@ -16,6 +16,7 @@ import tempfile
 import uuid
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 import fsspec
@@ -26,7 +27,7 @@ from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import CheckpointIO
 
-_SAVE = re.compile(r"step=\d+-[0-9a-f]{8}")
+TAG = re.compile(r"step=\d+-[0-9a-f]{8}")
 _SUFFIX = ".replica"
 _RUN_DIGITS = 5
 """The first digits after the step of a tag name the run, and the other three count its saves."""
@@ -78,7 +79,15 @@ def local(path: Any) -> Iterator[Any]:
 
 def saves(path: str | os.PathLike[str]) -> list[str]:
     """The tags of the saves that have a folder for the checkpoint at ``path``; the user's own files there are left out."""
-    return [name for name in whole_files.names(f"{path}.replicas") if _SAVE.fullmatch(name)]
+    return [name for name in whole_files.names(f"{path}.replicas") if TAG.fullmatch(name)]
+
+
+def saved_as(path: str, tag: str) -> list[str]:
+    """Return the paths beside a local checkpoint under which its save was written. They differ from ``path`` after a renaming."""
+    if not (whole_files.is_local(path) and TAG.fullmatch(tag)):
+        return []
+    beside = Path(resolve(path)).parent.glob(f"*.replicas/{tag}")
+    return [str(save.parent).removesuffix(".replicas") for save in beside]
 
 
 def announce(path: str | os.PathLike[str]) -> None:
@@ -113,12 +122,14 @@ class Saves:
         self._known.add(_run_of(tag))
         self._latest[resolve(path)] = tag
 
-    def keep_latest(self, path: str | os.PathLike[str], tag: str, io: CheckpointIO) -> None:
-        """Remove all saves of these runs for a checkpoint except ``tag``, after ``io`` was given the main file.
+    def keep_latest(
+        self, path: str | os.PathLike[str], tag: str, io: CheckpointIO, spared: Collection[str] = ()
+    ) -> None:
+        """Remove all saves of these runs for a checkpoint except ``tag`` and the ``spared``, after ``io`` was given the main file.
 
         If ``io`` writes in the background, the save before it stays, too.
         """
-        kept: set[str | None] = {tag}
+        kept: set[str | None] = {tag, *spared}
         if whole_files.in_background(io):
             kept.add(self._latest.get(resolve(path)))
         # The tag has the name that rank 0 has given the run, which the other ranks learn here.

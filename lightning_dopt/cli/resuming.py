@@ -39,6 +39,7 @@ _OF_MACHINES = frozenset(
         "start_method",
         "start_timeout",
         "store_options",
+        "sync_dist",
         "timeout",
         "url",
         "worker",

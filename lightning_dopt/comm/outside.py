@@ -1,11 +1,15 @@
-"""Counts the bytes that a process sends outside its plan: the start, agreements, metrics and checkpoints.
+"""Counts the bytes and the waits of a process outside its plan: the start, agreements, metrics and checkpoints.
 
 These messages use the default process group, from many places that know no ledger. So there is one tally for each process.
 """
 
 from __future__ import annotations
 
+import threading
+import time
 import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 import torch.distributed as dist
@@ -20,6 +24,10 @@ class Tally:
     """Identifies the fit in checkpoints."""
     before: int = 0
     """The part of :attr:`bytes` that earlier fits have sent."""
+    waited: float = 0.0
+    """Seconds for which this fit has waited in such collectives, and in those of the user's code."""
+    thread: int | None = field(default_factory=threading.get_ident)
+    """The thread that trains; ``None`` while a wait of it is timed."""
 
     def continues(self, fit: int, nbytes: int) -> None:
         """Add the count of a checkpoint, unless this fit has saved it itself, as a tuner does."""
@@ -40,6 +48,22 @@ def begin() -> None:
 def tally() -> Tally:
     """The tally of the present fit."""
     return _tally
+
+
+@contextmanager
+def waiting() -> Iterator[None]:
+    """Count the block as a wait, if it holds up training. Blocks may be nested."""
+    present = _tally
+    if present.thread != threading.get_ident():
+        yield
+        return
+    present.thread = None
+    began = time.perf_counter()
+    try:
+        yield
+    finally:
+        present.waited += time.perf_counter() - began
+        present.thread = threading.get_ident()
 
 
 def count(nbytes: int) -> None:

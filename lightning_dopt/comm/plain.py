@@ -11,7 +11,7 @@ import io
 import pathlib
 import pickle
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, TypeVar
 
@@ -20,11 +20,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_dopt.comm import hosting, outside
+from lightning_dopt.comm import direct, hosting, outside
 from lightning_dopt.comm.groups import device_of
 
 T = TypeVar("T")
 
+_SHORT = 1912  # torch.save takes about 1,300 bytes for the smallest value
 _LARGE = 1 << 20  # bytes from which a message is not loaded on trial before it is sent
 
 _scalar: Any = np.float64(0).__reduce__()[0]
@@ -114,15 +115,15 @@ def broadcast(value: T, source: int, group: dist.ProcessGroup | None = None) -> 
     """
     mine = dist.get_rank() == source
     device = device_of(group)
-    data = pack(value) if mine else torch.empty(0, dtype=torch.uint8)
-    size = torch.tensor([data.numel()], device=device)
-    dist.broadcast(size, source, group=group)
-    box = data.to(device) if mine else torch.empty(int(size), dtype=torch.uint8, device=device)
-    dist.broadcast(box, source, group=group)
-    outside.count_broadcast(box.nbytes + size.nbytes, source, group)
-    if mine:
-        return value
-    return unpack(box.cpu())
+
+    def send(box: Tensor) -> list[Tensor]:
+        box = box.to(device)
+        dist.broadcast(box, source, group=group)
+        outside.count_broadcast(box.nbytes, source, group)
+        return [box.cpu()]
+
+    (data,) = _in_boxes(pack(value) if mine else torch.empty(0, dtype=torch.uint8, device="cpu"), send)
+    return value if mine else unpack(data)
 
 
 def all_gather(value: T, group: dist.ProcessGroup | None = None) -> list[T]:
@@ -131,18 +132,31 @@ def all_gather(value: T, group: dist.ProcessGroup | None = None) -> list[T]:
     Raises:
         TypeError: a value is not plain data.
     """
-    data = pack(value)
-    device = device_of(group)
-    sizes = torch.zeros(dist.get_world_size(group), dtype=torch.int64, device=device)
-    sizes[dist.get_rank(group)] = data.numel()
-    dist.all_reduce(sizes, group=group)
-    box = torch.zeros(int(sizes.max()), dtype=torch.uint8, device=device)  # all_gather needs equal lengths
-    box[: data.numel()] = data.to(device)
-    boxes = [torch.empty_like(box) for _ in sizes]
-    dist.all_gather(boxes, box, group=group)
-    outside.count_all_reduce(sizes.nbytes, group)
-    outside.count_all_gather(box.nbytes, group)
-    return [unpack(other[:size].cpu()) for other, size in zip(boxes, sizes.tolist(), strict=True)]
+
+    def send(box: Tensor) -> list[Tensor]:
+        return direct.gather(box.to(device_of(group)), direct.Tag.PLAIN_DATA, group)
+
+    return [unpack(data) for data in _in_boxes(pack(value), send)]
+
+
+def _in_boxes(data: Tensor, send: Callable[[Tensor], list[Tensor]]) -> list[Tensor]:
+    """Pass bytes through a collective that needs equal lengths. Short ones travel with their length, in a single call."""
+    length = torch.tensor([len(data)], device="cpu").view(torch.uint8)
+    first = torch.cat([length, data]) if len(data) <= _SHORT else length
+    boxes = send(_padded(first, len(length) + _SHORT))
+    lengths = [int(box[: len(length)].view(torch.int64)) for box in boxes]
+    contents = [box[len(length) :] for box in boxes]
+    if max(lengths) > _SHORT:
+        contents = send(_padded(data, max(lengths)))
+    return [content[:end] for content, end in zip(contents, lengths, strict=True)]
+
+
+def _padded(data: Tensor, length: int) -> Tensor:
+    if len(data) == length:
+        return data
+    box = data.new_zeros(length)
+    box[: len(data)] = data
+    return box
 
 
 def send(value: Any, target: int) -> None:

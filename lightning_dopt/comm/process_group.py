@@ -14,11 +14,11 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_dopt._utils.profiling import phase
-from lightning_dopt.comm import groups, hosting, single
+from lightning_dopt.comm import direct, groups, hosting, single
 from lightning_dopt.comm.contributors import Contributors, PartialGather, PartialReduce, Unclaimed
 from lightning_dopt.comm.host import host_buffer, on_host, to_host
 from lightning_dopt.comm.leave_out import bytes_sent, make_leave_out
-from lightning_dopt.comm.ledger import SENT_AT_ONCE, all_gather_bytes, all_reduce_bytes, flag_bytes
+from lightning_dopt.comm.ledger import SENT_AT_ONCE, all_gather_bytes, all_reduce_bytes
 from lightning_dopt.comm.link import LinkClock
 from lightning_dopt.comm.links import REST, OnLostPeer, make_links
 from lightning_dopt.comm.pending import PendingCopy, PendingNeighbors, PendingWork
@@ -33,6 +33,10 @@ from lightning_dopt.errors import RefusalError
 _all_gather: Callable[..., Any] = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
 _LARGE = 2**20
 """Bytes of a message from which its copies cost more than a call for each rank."""
+_AWAITED_AT_ONCE = ("consensus", "buffers")
+"""The labels of sums that no computing hides. Up to :data:`_LARGE` bytes for each rank, they take two hops instead of a ring."""
+_BEHIND_ROUNDS = ("stop", "fit_link", "control variates")
+"""The labels of flags that must arrive as soon as the message of their round, also in a large world."""
 
 
 class _RoundBegins(Pending):
@@ -297,11 +301,17 @@ class ProcessGroupWorld(PointToPoint):
         """Return whether gloo has to send a tensor that is on an accelerator. It needs a host copy then."""
         return not on_host(tensor) and dist.get_backend(self.group) == "gloo"
 
-    def _start_reduce(self, tensor: Tensor, op: Any) -> Any:
+    def _start_reduce(self, tensor: Tensor, op: Any, label: str) -> Any:
         if self._partial:
             fold = torch.Tensor.add_ if op == dist.ReduceOp.SUM else _maximum_
             return PartialReduce(self, tensor, fold, self._unclaimed)
+        if op == dist.ReduceOp.SUM and label in _AWAITED_AT_ONCE and self._suits_two_hops(tensor):
+            return direct.SumInTwoHops(tensor, (self.next_tag(), self.next_tag()), self.group)
         return dist.all_reduce(tensor, op=op, group=self.group, async_op=True)
+
+    def _suits_two_hops(self, tensor: Tensor) -> bool:
+        is_small = tensor.nbytes <= _LARGE * self.size
+        return self.size > 2 and is_small and tensor.is_contiguous() and self._sends_directly(direct.MOST_RANKS)
 
     def _start_gather(self, out: Tensor, payload: Tensor) -> Any:
         if self._partial:
@@ -321,7 +331,7 @@ class ProcessGroupWorld(PointToPoint):
         def start() -> list[Any]:
             if self.size == 1:
                 return []
-            return [self._start_reduce(sent, op)]
+            return [self._start_reduce(sent, op, label)]
 
         pending = self._start(start, lambda: sent, label, "some rank", seconds, keep=sent)
         if sent is tensor:
@@ -339,20 +349,19 @@ class ProcessGroupWorld(PointToPoint):
     def all_reduce_max(self, tensor: Tensor, label: str) -> Pending:
         if self._via_rank_zero:
             return self._reduce_via_rank_zero(tensor, _maximum_, label, True)
-        if self._sends_directly:
+        if self._sends_directly(direct.MOST_RANKS if label in _BEHIND_ROUNDS else SENT_AT_ONCE):
             return self._max_at_once(tensor, label)
         self._count_in_ring(label, self._reduce_bytes(tensor), overhead=True)
         return self._reduce(tensor, dist.ReduceOp.MAX, label, 0.0)
 
-    @property
-    def _sends_directly(self) -> bool:
-        return self.size <= SENT_AT_ONCE and not self._partial and dist.get_backend(self.group) == "gloo"
+    def _sends_directly(self, most_ranks: int = SENT_AT_ONCE) -> bool:
+        return self.size <= most_ranks and not self._partial and dist.get_backend(self.group) == "gloo"
 
     def _max_at_once(self, tensor: Tensor, label: str) -> Pending:
         """Send flags to all ranks at once: a ring would take ``2 (n - 1)`` latencies, longer than compressed gradients travel."""
         sent = to_host(tensor)
         others = [j for j in range(self.size) if j != self.rank]
-        self.ledger.sent(label, 0, flag_bytes(tensor.nbytes, self.size))
+        self.ledger.sent(label, 0, all_gather_bytes(tensor.nbytes, self.size))
         self._count_crossing(dict.fromkeys(others, tensor.nbytes))
         received = [torch.empty_like(sent) for _ in others]
         tag = self.next_tag()
@@ -402,8 +411,8 @@ class ProcessGroupWorld(PointToPoint):
         self, payload: Tensor, label: str, boxes: Callable[[Mapping[int, int]], Mapping[int, Tensor]]
     ) -> Pending:
         """Gather the payloads of all ranks. Large ones go from rank to rank, since gloo's all-gather keeps all rows twice."""
-        direct = self.size > 1 and self.links is None and self._sends_directly
-        if not direct or payload.nbytes < _LARGE:
+        is_direct = self.size > 1 and self.links is None and self._sends_directly()
+        if not is_direct or payload.nbytes < _LARGE:
             return self.all_gather(payload, label)
         if not on_host(payload):
             return self._gather_by_host(payload, label)

@@ -190,7 +190,7 @@ class EngineAssembly(EngineState):
         self._watch_pulls()
         self.fitter = None
         if fits_link:
-            self.fitter = self.fitter_class(builder, self.masked)
+            self.fitter = self.fitter_class(builder, self.masked, rules)
         self.zero_rates = ZeroRates(self.parameters, self.traits, self.runners)
         self.flat.hand_back()
 

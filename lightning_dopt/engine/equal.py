@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
+from itertools import compress
 from typing import NamedTuple
 
 import torch
@@ -14,6 +15,8 @@ from lightning_dopt.comm.checksum import digest_each
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress._wire import as_bytes
 from lightning_dopt.flat.slots import distinct
+
+_BUCKET_BYTES = 2**22
 
 
 def digests(tensors: Iterable[Tensor]) -> list[int]:
@@ -46,21 +49,33 @@ def share(tensors: Sequence[Tensor], source: int, group: dist.ProcessGroup | Non
     Returns:
         The bytes of the tensors that differed; only these are sent.
     """
-    sent = 0
+    parts = [distinct(tensor.data) for tensor in compress(tensors, differing(tensors, group))]
     with torch.no_grad():
-        for tensor, differs in zip(tensors, differing(tensors, group), strict=True):
-            if not differs:
-                continue
-            part = distinct(tensor.data)
-            # Backends need contiguous memory.
-            whole = part.contiguous()
-            # Sending bytes works for any dtype.
-            dist.broadcast(whole.reshape(-1).view(torch.uint8), source, group)
-            outside.count_broadcast(whole.nbytes, source, group)
-            sent += whole.nbytes
-            if whole.data_ptr() != part.data_ptr():
+        for bucket in _buckets(parts):
+            # Backends need contiguous memory, and bytes work for any dtype.
+            wholes = [part.contiguous() for part in bucket]
+            views = [whole.reshape(-1).view(torch.uint8) for whole in wholes]
+            message = torch.cat(views) if len(views) > 1 else views[0]
+            dist.broadcast(message, source, group)
+            outside.count_broadcast(message.nbytes, source, group)
+            pieces = torch.split(message, [len(view) for view in views])
+            for part, whole, view, piece in zip(bucket, wholes, views, pieces, strict=True):
+                view.copy_(piece)
                 part.copy_(whole)
-    return sent
+    return sum(part.nbytes for part in parts)
+
+
+def _buckets(tensors: Sequence[Tensor]) -> list[list[Tensor]]:
+    """Group small tensors on one device, since each broadcast takes round trips."""
+    buckets: list[list[Tensor]] = []
+    room = 0
+    for tensor in tensors:
+        if not buckets or tensor.nbytes > room or tensor.device != buckets[-1][0].device:
+            buckets.append([])
+            room = _BUCKET_BYTES
+        buckets[-1].append(tensor)
+        room -= tensor.nbytes
+    return buckets
 
 
 class KeptMean(NamedTuple):

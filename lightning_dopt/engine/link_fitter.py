@@ -6,13 +6,16 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Collection
 from dataclasses import asdict
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from lightning_dopt._earlier.rules import Rules
+from lightning_dopt._utils.patch import patched
 from lightning_dopt.comm.travel import Travel
 from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine.build import Builder
@@ -21,7 +24,7 @@ from lightning_dopt.engine.sync_runner import of_parameters
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.plan import Plan
 from lightning_dopt.sync.apply import Delay
-from lightning_dopt.sync.ladder import FRAGMENTS, IntervalTimes, Ladder, Rung, codec_of
+from lightning_dopt.sync.ladder import FRAGMENTS, NOISE, WAITING, IntervalTimes, Ladder, Rung, codec_of
 from lightning_dopt.sync.schedules import Every
 from lightning_dopt.sync.short_rounds import FEWEST_REPLICAS, SHORT, ShortRounds
 
@@ -33,6 +36,25 @@ _NO_SHORT_ROUNDS, _NO_SIGNS = 0.5, 1.0
 """Restrictions, of which ranks share the largest. The second includes the first."""
 _SETTLED_STEPS = 32
 """Steps without evidence for another rung, after which the choice counts as settled."""
+_BESIDE_MESSAGES = (LABEL, "stop", "control variates", "drift")
+"""The labels of what leaves with a message, and should have arrived when it is read."""
+_LEAST_BY_BITS = 0.01
+"""The share of a message's time that always counts as bandwidth."""
+
+
+class _Report(NamedTuple):
+    """The times of an interval. Ranks share their maximum, so times of which the shortest counts are negated.
+
+    A rank's travel includes its wait for later ranks, so the shortest is the link's. Earlier releases stored four fields.
+    """
+
+    negated_travel: float
+    """Per bit of a parameter."""
+    step: float
+    encoding: float
+    restriction: float
+    bits: float = 1.0
+    negated_round_trip: float = 0.0
 
 
 def may_shorten(plan: Plan, world_size: int) -> bool:
@@ -59,9 +81,11 @@ class LinkFitter:
     Args:
         builder: Has made the runners.
         masked: Names of the parameters with masked gradients on this rank.
+        rules: Those of the run.
     """
 
-    def __init__(self, builder: Builder, masked: Collection[str]) -> None:
+    def __init__(self, builder: Builder, masked: Collection[str], rules: Rules) -> None:
+        self.rules = rules
         self.builder = builder
         self.world = builder.world
         self.masked = masked
@@ -85,6 +109,12 @@ class LinkFitter:
         """The maxima of :meth:`_share_times` over all ranks, or the all-reduce that finds them."""
         self._lap_start: float | None = None
         self._travel_per_bit = 0.0
+        self._bits = self.ladder.rung.bits
+        """Those of the message that was timed last."""
+        self._report_travel = Travel({LABEL})
+        self._round_trip = math.inf
+        """The shortest travel of a report, which has too few bytes for the bandwidth to matter."""
+        self._waited_beside: float | None = None
         self._step_seconds = 0.0
         self._apply_seconds = 0.0
         self._codecs = {4: self.runners[0].sync.codec, 1: codec_of(1)}
@@ -157,15 +187,21 @@ class LinkFitter:
         rung = self._rung
         computing = max(0.0, self._lap() - self._apply_seconds)
         yield from self._observe()
-        self._travel_per_bit = self._travel.take() / rung.bits
         self._step_seconds = computing / rung.interval
+        self._travel_per_bit = self._travel_seconds() / rung.bits
+        self._bits = rung.bits
         if self.fragments_sent == 1:
+            if self.rules.knows_latency:
+                # Nothing is in flight now, so this report is not queued behind a message.
+                self._share_times(encoding=0.0)
+                yield from self.wait_pending()
             # Wait for the first times at once. On a slow link, a second message in four bits would cost far more.
             self._share_times(encoding=0.0)
             yield from self._observe()
             # The ladder ignores zeros, so this interval does not count twice.
             self._travel_per_bit = 0.0
             self._step_seconds = 0.0
+            self._waited_beside = None
 
         self._steady_steps += rung.interval
         if self._chosen != rung or self._may_move:
@@ -174,6 +210,20 @@ class LinkFitter:
             self._set_rung()
 
     # ------------------------------------------------------------------ times
+
+    def _travel_seconds(self) -> float:
+        """Return how long the last message has taken, together with all that has left with it."""
+        seconds = self._travel.take()
+        if not (seconds and self.rules.knows_latency) or self.world.clock is not None:
+            return seconds
+        entries = self.world.ledger.entries
+        before = self._waited_beside
+        self._waited_beside = sum(entries[label].stall_s for label in _BESIDE_MESSAGES if label in entries)
+        waited = 0.0 if before is None else self._waited_beside - before
+        hidden = self._rung.overlap * self._step_seconds
+        if waited > WAITING * hidden + NOISE:
+            return max(seconds, hidden + waited)
+        return seconds
 
     def _lap(self) -> float:
         """Return the busy seconds since the last call, or 0 at the first."""
@@ -194,8 +244,19 @@ class LinkFitter:
 
     def _share_times(self, encoding: float) -> None:
         """Start to find the shortest travel of all ranks, and the longest of their other times."""
-        # A rank's travel includes its wait for later ranks, so the shortest is the link's. Negation makes it a maximum.
-        self._report = self._maximum([-self._travel_per_bit, self._step_seconds, encoding, self._restriction])
+        round_trip = self._known_round_trip
+        if math.isinf(round_trip) or not self.rules.knows_latency:
+            round_trip = 0.0
+        report = _Report(
+            -self._travel_per_bit, self._step_seconds, encoding, self._restriction, self._bits, -round_trip
+        )
+        with patched(self.world, travel=self._report_travel):
+            self._report = self._maximum(list(report))
+
+    @property
+    def _known_round_trip(self) -> float:
+        clock = self.world.clock
+        return self._round_trip if clock is None else clock.link.latency
 
     @property
     def _restriction(self) -> float:
@@ -215,28 +276,34 @@ class LinkFitter:
         if isinstance(self._report, Pending):
             shared: Tensor = yield self._report
             self._report = shared.tolist()
+            self._round_trip = min(self._round_trip, self._report_travel.take())
 
     def _observe(self) -> Comm[None]:
         """Wait for the shared times, and pass them to the ladder."""
         yield from self.wait_pending()
-        report = self._report
-        self._report = None
-        if not isinstance(report, list):
+        shared, self._report = self._report, None
+        if not isinstance(shared, list):
             return
-        negated_travel, step_seconds, encoding, restriction = report
-        times = IntervalTimes(-negated_travel, step_seconds, encoding)
+        report = _Report(*shared)
+        travel = -report.negated_travel
         # A time is zero if a rank had no message in the interval, or has just resumed.
-        if times.travel > 0.0 and times.step > 0.0:
-            hops = max(lane.channel.slow_hops for runner in self.runners for lane in runner.lanes)
-            self.ladder.observe(times, hops, keep_zeros=restriction == _NO_SIGNS or self.builder.plan.pools)
-            if restriction >= _NO_SHORT_ROUNDS:
-                self.short = None
-            if self.short is not None:
-                self.short.observe(self.ladder, hops)
+        if not (travel > 0.0 and report.step > 0.0):
+            return
+        hops = max(lane.channel.slow_hops for runner in self.runners for lane in runner.lanes)
+        latency = min(-hops * report.negated_round_trip, (1.0 - _LEAST_BY_BITS) * travel * report.bits)
+        times = IntervalTimes(travel - latency / report.bits, report.step, report.encoding)
+        pools = self.builder.plan.pools
+        keep_zeros = report.restriction == _NO_SIGNS or pools
+        self.ladder.observe(times, hops, keep_zeros, latency, pools=pools and self.rules.weighs_updates)
+        if report.restriction >= _NO_SHORT_ROUNDS:
+            self.short = None
+        if self.short is not None:
+            self.short.observe(self.ladder, hops, latency)
 
     def close(self) -> None:
         """Stop timing messages."""
         self._travel.take()
+        self._report_travel.take()
         if self.world.travel is self._travel:
             self.world.travel = None
 
@@ -252,17 +319,18 @@ class LinkFitter:
             "turns": self.fragments_sent,
             "next_step": self.next_step,
             "report": self._report if isinstance(self._report, list) else None,
+            "round_trip": self._round_trip,
             "travel": self._travel.modelled,
             "virtual_mark": self._lap_start if self.world.clock is not None else None,
         }
 
-    def restart(self, step: int, index: int, shortens: bool = True) -> None:
+    def restart(self, step: int, index: int) -> None:
         """Continue after ``step`` on the rung with this index, with nothing in flight.
 
-        Short rounds must prove themselves again. ``shortens`` says whether the run could take them so far.
+        Short rounds must prove themselves again.
         """
         if self.short is not None:
-            self.short = ShortRounds() if shortens else None
+            self.short = ShortRounds() if self.rules.shortens else None
         self.ladder = Ladder(index)
         self.next_step = step + self.ladder.rung.interval
         self._set_rung()
@@ -273,6 +341,7 @@ class LinkFitter:
         # A run of an earlier release continues without short rounds.
         self.short = ShortRounds(**state["short"]) if state.get("short") else None
         self._report = state["report"]
+        self._round_trip = state.get("round_trip", math.inf)
         self.fragments_sent = int(state["turns"])
         self.next_step = int(state["next_step"])
         self._lap_start = None

@@ -30,6 +30,9 @@ class MeanReplica:
         self.weights = weights
         self.known: KnownMeans | None = None
         """If set, :meth:`consensus` sends only what is not known: lanes by their position, and ``"buffers"``."""
+        self._last_apart: list[int] = []
+        self._last_distance = torch.zeros(1)
+        """The squared distance in the last :meth:`consensus`, over the lanes at these positions."""
 
     def mean(self, value: Tensor, label: str) -> Comm[Tensor]:
         """The mean over all replicas, in place."""
@@ -110,7 +113,14 @@ class MeanReplica:
                 if part.numel < lane.numel:
                     _wait_for_device(mean)
 
-        squared_distance = yield from self.mean(squared_distance, label)
+        apart = [k for k, lane in enumerate(lanes) if k in own and known.get(k) is not lane.live]
+        if apart and apart == self._last_apart and all(k in known for k in apart):
+            # No rank has changed these lanes since their last mean.
+            squared_distance = self._last_distance
+        elif apart:
+            squared_distance = yield from self.mean(squared_distance, label)
+        self._last_apart = apart
+        self._last_distance = squared_distance
         if "buffers" in known:
             means.append(known["buffers"].clone())
         elif "buffers" in own:

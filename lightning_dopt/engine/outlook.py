@@ -24,14 +24,14 @@ class EngineOutlook(EngineAssembly):
             step = self.step + 1
         return any(self.gradients) or self._has_sync_at(step)
 
-    def _has_sync_at(self, step: int) -> bool:
-        """Whether a sync other than one of gradients sends or waits at this step."""
+    def _has_sync_at(self, step: int, with_hops: bool = True) -> bool:
+        """Whether a sync other than one of gradients sends or applies at this step, or begins a further hop."""
         # Plain loops are faster than any(), and this is called several times in each step.
         for runner in self.runners:
             if self.schedule.may_be_due(runner.sync, step):
                 return True
             for lane in runner.lanes:
-                if lane.flights and (lane.due(step) or lane.hop_due(step)):
+                if lane.flights and (lane.due(step) or (with_hops and lane.hop_due(step))):
                     return True
         return bool(self.between) and any(self.schedule.may_be_due(runner.sync, step) for runner in self.between)
 
@@ -44,8 +44,15 @@ class EngineOutlook(EngineAssembly):
         if step is None:
             step = self.step + 1
         if self.together:
-            return self._sends_gradients_to_all or self._has_sync_at(step)
+            return self._sends_gradients_to_all or self._has_sync_at(step, with_hops=False)
         return self.communicates(step) and step % _AGREE_EVERY == 0
+
+    @property
+    def only_applies(self) -> bool:
+        """Whether the coming step applies a message of all ranks, and sends none."""
+        if self.at_rest or self._sends_gradients_to_all or not self.together:
+            return False
+        return not any(self.schedule.may_be_due(runner.sync, self.step + 1) for runner in self.runners + self.between)
 
     @cached_property
     def _sends_gradients_to_all(self) -> bool:

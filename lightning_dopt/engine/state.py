@@ -90,6 +90,8 @@ class EngineState:
             self._replace_plan(plan)
         elif needs_other_channels or self._choices != before:
             self._replace_plan(self.plan)
+        elif self.fitter is not None:
+            self.fitter.rules = self.rules
 
     @property
     def _choices(self) -> tuple[bool, ...]:
@@ -198,7 +200,7 @@ class EngineState:
         """Let a new engine run its plan after so many steps, on the rung with this index."""
         self.step = step
         if self.fitter is not None:
-            self.fitter.restart(step, rung, self.rules.shortens)
+            self.fitter.restart(step, rung)
         if self.buffer_sync is not None:
             self.buffer_sync.restart(self.rules.selects_buffers)
         for runner in self.all_runners:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import signal
+import sys
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from copy import copy as shallow_copy
@@ -145,6 +146,22 @@ def count_collectives(group: Any) -> int:
         return int(group._get_sequence_number_for_group())
     except (RuntimeError, AttributeError):
         return 0
+
+
+@functools.cache
+def around_blocking_collectives(waiting: Callable[[], AbstractContextManager[None]]) -> None:
+    """Run the wait of each blocking function of ``torch.distributed`` within a context. Torch has no hook for that."""
+    work: Any = dist.distributed_c10d.Work
+    usual = work.wait
+    functions = vars(dist.distributed_c10d)
+
+    def wait(self: Any, *args: Any, **options: Any) -> Any:
+        if sys._getframe(1).f_globals is not functions:
+            return usual(self, *args, **options)
+        with waiting():
+            return usual(self, *args, **options)
+
+    work.wait = wait
 
 
 def is_compiled(module: Any) -> bool:

@@ -213,7 +213,7 @@ class AttachedTrainer:
             raise RefusalError("fp16=True: ranks would differ in the learning rate, which the plan follows; use bf16")
         if run.world_size > 1 or not run.link.has_fixed_ranks:
             advice = outer_momentum.few_rounds(run.plan, self.trainer.state.max_steps)
-            if advice:
+            if advice and not run.plan.pools:  # run.begin() warns of those
                 rank_zero_warn(advice)
 
     def _resume(self, folder: str) -> None:

@@ -41,6 +41,7 @@ from lightning_dopt.strategies.base import anchor_model, checks, machines, start
 from lightning_dopt.strategies.base.driver import LoopDriver, MachineEngine, make_engine
 from lightning_dopt.strategies.base.gain import Gain
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
+from lightning_dopt.strategies.base.outer_momentum import few_rounds
 from lightning_dopt.strategies.base.replicas import Replicas, defaults_of, tell, warn_of_other_plan
 from lightning_dopt.strategies.base.settle import Facts, Stored, has_method, obstacle
 from lightning_dopt.strategies.base.user_collectives import UserCollectives
@@ -312,6 +313,9 @@ class Run(RunState):
         if self.finished:
             raise RuntimeError("attach: the run has ended; attach the model again to train it further")
         checks.warn_of_dense_run(self.plan, total)
+        if self.plan.pools and (advice := few_rounds(self.plan, total)):
+            rank_zero_warn(advice)
+        self.driver.notices.steps = total
         self.loop.total = total
         self.loop.periods = list(periods)
 

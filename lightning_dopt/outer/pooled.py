@@ -30,6 +30,8 @@ from lightning_dopt.outer.optimizers import Outer
 
 LONGEST_ROUND = 16
 """Steps of a round beyond which the run has too few updates, so that ``slow_link`` is usually better."""
+FEWEST_UPDATES = 32
+"""The fewest updates with which the rule has come close to DDP in ``docs/measurements/long_rounds.md``."""
 _ITERATIONS = 5
 _SECOND_MOMENTUM = 0.9
 _ADAM_GAIN = 2.0
@@ -88,6 +90,17 @@ def long_rounds_warning(steps: int) -> str | None:
     return (
         f"the link forces rounds of {steps} steps, and pooled updates the model only once in each; train fewer weights "
         f'(LoRA), send less with PooledStrategy({max(steps // 3, 8)}, bits=1), or compare with strategy="slow_link"'
+    )
+
+
+def few_updates_warning(steps: float, sync_every: int) -> str | None:
+    """Return a line if a run of so many steps has too few rounds of this length."""
+    if not 0 < steps < FEWEST_UPDATES * sync_every:
+        return None
+    return (
+        f"pooled updates the model once in {sync_every} steps, so this run of {steps:.0f} steps has only {steps // sync_every:.0f} "
+        f'updates, and may hardly learn; train for {FEWEST_UPDATES * sync_every} steps or more, or use strategy="slow_link", '
+        'or "compressed_ddp" if the machines have their own classes'
     )
 
 

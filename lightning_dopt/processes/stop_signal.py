@@ -86,6 +86,7 @@ class StopSignal:
         self._tries = 0
         self._pending: Callable[[], bool] | None = None
         self._is_agreed_step: Callable[[], bool] | None = None
+        self._is_step_to_save: Callable[[], bool] = bool
 
         self._undo_sigterm = _private.replace_sigterm(trainer, self._on_signal, self.before_batch)
         lines: dict[int, str] = {signal.SIGTERM: TERMINATED}
@@ -100,11 +101,24 @@ class StopSignal:
         self._acknowledgment = Acknowledgment(lines)
         self._requeue, self._undo_requeue = _private.replace_requeue(trainer, self._on_warning)
 
-    def agree_through_store(self, watch: Watch, step: Callable[[], int]) -> None:
-        """Let ranks find a step between two syncs, once a signal is :data:`STOP_EARLY` seconds old. Collective."""
-        agreement = StepAgreement(store_of_run(), watch.rank, watch.size, ANSWER_SECONDS, self._is_overdue)
-        watch.poll_signals = agreement.poll
-        self._is_agreed_step = lambda: agreement.is_due(step())
+    def agree_through_store(self, watch: Watch, step: Callable[[], int], store: Any = None) -> None:
+        """Let ranks find a step between two syncs, once a signal or SLURM's warning cannot wait any longer. Collective."""
+        if store is None:
+            store = store_of_run()
+        stop = StepAgreement(store, watch.rank, watch.size, ANSWER_SECONDS, self._is_overdue)
+        save = StepAgreement(store, watch.rank, watch.size, ANSWER_SECONDS, self._is_save_overdue, "requeue")
+
+        def poll() -> None:
+            stop.poll()
+            save.poll()
+
+        watch.poll_signals = poll
+        self._is_agreed_step = lambda: stop.is_due(step())
+        self._is_step_to_save = lambda: save.is_due(step())
+
+    def _is_save_overdue(self) -> bool:
+        warned_at = self._warned_at
+        return warned_at is not None and time.monotonic() - warned_at > REQUEUE_PATIENCE
 
     def _is_overdue(self) -> bool:
         return self._signaled_at is not None and time.monotonic() - self._signaled_at > STOP_EARLY
@@ -137,6 +151,8 @@ class StopSignal:
     def requeue(self) -> None:
         """Save, and let SLURM start the job again. Collective."""
         self.saving = True
+        # The store serves one save. Further warnings travel with the syncs.
+        self._is_step_to_save = bool
         try:
             self._requeue()
         finally:
@@ -179,8 +195,11 @@ class StopSignal:
         """
         if self._warned_at is not None and self.alone():
             self.requeue()
+        saves = self._is_step_to_save()
         if self._is_agreed_step is not None and self._is_agreed_step():
             stop = True
+        elif saves:
+            stop = self._save_between_syncs()
         elif self.syncs_next():
             stop = self._agree_at_sync()
         else:
@@ -202,13 +221,22 @@ class StopSignal:
             return False
         return time.monotonic() - self._signaled_at > (INTERRUPT_PATIENCE if self._interrupted else PATIENCE)
 
+    def _save_between_syncs(self) -> bool:
+        """Save for a requeue, unless the exchange in flight does so. Return whether that exchange stops all ranks."""
+        saved_at = self._saved_at
+        stop = self._end_exchange()
+        if self._saved_at == saved_at:
+            self.requeue()
+        return stop
+
+    def _end_exchange(self) -> bool:
+        pending, self._pending = self._pending, None
+        return pending is not None and pending()
+
     def _agree_at_sync(self) -> bool:
         """Exchange before a step with a sync, and return whether all ranks stop."""
-        if self._pending is not None:
-            stop = self._pending()
-            self._pending = None
-            if stop:
-                return True
+        if self._end_exchange():
+            return True
         pending = self.exchange(self._signaled_at is not None)
         if not self.late:
             return pending()
@@ -219,9 +247,7 @@ class StopSignal:
         """Exchange now if a signal cannot wait for the next sync, and return whether all ranks stop."""
         if self.exchange_now is None or (self._signaled_at is None and self._warned_at is None):
             return False
-        now = time.monotonic()
         stop = self._is_overdue()
-        save = self._warned_at is not None and now - self._warned_at > REQUEUE_PATIENCE
-        if not (stop or save):
+        if not (stop or self._is_save_overdue()):
             return False
         return self.exchange_now(stop)

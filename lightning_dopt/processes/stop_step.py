@@ -32,9 +32,13 @@ class StepAgreement:
         size: Number of ranks. With several, a thread must call :meth:`poll`.
         patience: Seconds that a rank waits for the offers of the others.
         wants_to_stop: Whether this rank asks all to stop.
+        key: Names this agreement in the store.
     """
 
-    def __init__(self, store: Any, rank: int, size: int, patience: float, wants_to_stop: Callable[[], bool]) -> None:
+    def __init__(
+        self, store: Any, rank: int, size: int, patience: float, wants_to_stop: Callable[[], bool], key: str = "stop"
+    ) -> None:
+        self._key = key
         self._store = store
         self._rank = rank
         self._size = size
@@ -48,15 +52,15 @@ class StepAgreement:
 
     def poll(self) -> None:
         """Make this rank's offer once any rank has got the signal."""
-        if not self._offered and (self._wants_to_stop() or self._store.check(["stop"])):
+        if not self._offered and (self._wants_to_stop() or self._store.check([self._key])):
             self._offer()
 
     def _offer(self) -> None:
         with self._lock:
             if not self._offered:
                 self._offered = True
-                self._store.set(f"stop/{self._rank}", str(self._passed + 1))
-                self._store.set("stop", "")
+                self._store.set(f"{self._key}/{self._rank}", str(self._passed + 1))
+                self._store.set(self._key, "")
 
     def is_due(self, steps: int) -> bool:
         """Return whether all ranks stop now, after this number of steps. Call it at least once between any two steps.
@@ -78,7 +82,7 @@ class StepAgreement:
         return steps >= self._agreed
 
     def _largest_offer(self) -> int:
-        keys = [f"stop/{rank}" for rank in range(self._size)]
+        keys = [f"{self._key}/{rank}" for rank in range(self._size)]
         began = time.monotonic()
         while not self._store.check(keys):  # a blocking read would keep other threads from the store
             if limits.idle_since(began) > self._patience:

@@ -77,6 +77,9 @@ class Watch:
         self.tolerant = tolerant
         self.grace = grace
         self.poll = poll
+        self._rests: tuple[int, float] | None = None
+        """The steps and the start of a block of :meth:`resting`, until its note is written."""
+        self._resting_lock = threading.Lock()
         self.linger = linger
         self.waiting_step = waiting_step
         self.waits = waits
@@ -167,9 +170,24 @@ class Watch:
     @contextlib.contextmanager
     def resting(self, steps: int) -> Iterator[None]:
         """Within the block, note that this rank has no more batches after ``steps`` steps and waits for all ranks."""
-        self._notes.write("resting", str(steps))
+        # A note takes round trips, so the thread writes it, and only for a wait that lasts.
+        with self._resting_lock:
+            self._rests = (steps, time.monotonic())
         yield
-        self._notes.write("resting", "")
+        with self._resting_lock:
+            was_noted = self._rests is None
+            self._rests = None
+        if was_noted:
+            self._notes.write("resting", "")
+
+    def _note_rest(self) -> None:
+        with self._resting_lock:
+            if self._rests is None:
+                return
+            steps, since = self._rests
+            if time.monotonic() - since >= self.poll:
+                self._rests = None
+                self._notes.write("resting", str(steps))
 
     def diagnose(self, label: str, step: int) -> str:
         """Say in words which rank is missing after failed communication; empty if that is unknown."""
@@ -266,6 +284,7 @@ class Watch:
         failed_at: float | None = None
         while not self._stop.wait(self.poll):
             if read.has_store:
+                self._note_rest()
                 try:
                     self._poll_store(read)
                 except Exception:

@@ -143,6 +143,21 @@ def first_fit(
     return rungs[-1]
 
 
+def step_seconds(rung: Rung, times: IntervalTimes, hops: int = 1, latency: float = 0.0) -> float:
+    """Return the mean seconds of a step on a rung, with encoding and waiting."""
+    waited = waiting(times.travel * rung.bits + latency, hops, rung.overlap, times.step)
+    return times.step + (times.encoding + waited) / rung.interval
+
+
+def best_for_updates(times: IntervalTimes, hops: int, rungs: Sequence[Rung], latency: float = 0.0) -> Rung:
+    """Return the rung on which a rule with one update in each round gets farthest in a given time.
+
+    The update of ``pooled`` grows with the square root of its round. So a round that is four times as long must halve the
+    time of a step.
+    """
+    return min(rungs, key=lambda rung: step_seconds(rung, times, hops, latency) * rung.interval**0.5)
+
+
 @dataclass
 class Ladder:
     """Chooses the rung. Equal times give equal choices, so ranks that share their times need not share the choice.
@@ -178,7 +193,15 @@ class Ladder:
         """Whether it is gathering evidence for another rung."""
         return bool(self.better) or any(index > self.index for index in self.wanted)
 
-    def observe(self, times: IntervalTimes, hops: int = 1, keep_zeros: bool = False, latency: float = 0.0) -> None:
+    def observe(
+        self,
+        times: IntervalTimes,
+        hops: int = 1,
+        keep_zeros: bool = False,
+        latency: float = 0.0,
+        *,
+        pools: bool = False,
+    ) -> None:
         """Take the times of an interval, and move if it is time.
 
         Args:
@@ -186,6 +209,7 @@ class Ladder:
             hops: Transfers of a message, one after the other.
             keep_zeros: Whether signs are ruled out, because they would move masked elements.
             latency: Seconds of a message that fewer bits would not shorten.
+            pools: Whether no rung below :func:`best_for_updates` is taken.
         """
         is_first = not self.recent
         self.recent = [*self.recent, times][-FRAGMENTS:]
@@ -197,7 +221,14 @@ class Ladder:
         allowed = [rung for rung in RUNGS if rung.bits > 1 or not keep_zeros]
         down = RUNGS.index(first_fit(times, hops, DOWN, allowed, latency))
         up = RUNGS.index(self._first_safe_fit(times, hops, allowed, latency))
-        self._record(excess(self.rung, times, hops, latency=latency), down, up)
+        seconds_lost = excess(self.rung, times, hops, latency=latency)
+        if pools:
+            down = min(down, RUNGS.index(best_for_updates(times, hops, allowed, latency)))
+            with_margin = times._replace(step=step / UP)
+            up = min(up, RUNGS.index(best_for_updates(with_margin, hops, allowed, latency)))
+            if down <= self.index:
+                seconds_lost = min(seconds_lost, -WAITING * self.rung.interval * step)
+        self._record(seconds_lost, down, up)
 
         is_too_slow = self.lost > LOST and (is_first or len(self.wanted) == 2)
         if self.rung not in allowed:

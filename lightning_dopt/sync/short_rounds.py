@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from statistics import median
 
-from lightning_dopt.sync.ladder import FRAGMENTS, LOST, UP, IntervalTimes, Ladder, Rung, waiting
+from lightning_dopt.sync.ladder import FRAGMENTS, LOST, UP, IntervalTimes, Ladder, Rung, step_seconds
 
 SHORT = Rung(1, 4)
 SAVED_STEPS = 0.1
@@ -18,16 +18,11 @@ FEWEST_REPLICAS = 4
 """Fewer replicas never take them. Two have gained nothing on most jobs."""
 
 
-def saving(rung: Rung, times: IntervalTimes, hops: int = 1, margin: float = 1.0) -> float:
+def saving(rung: Rung, times: IntervalTimes, hops: int = 1, margin: float = 1.0, latency: float = 0.0) -> float:
     """Return the seconds that short rounds save for each step on a rung. ``margin`` is a factor on their further cost."""
-    usual = _step_seconds(rung, times, hops)
-    further = _step_seconds(SHORT, times, hops) - usual
+    usual = step_seconds(rung, times, hops, latency)
+    further = step_seconds(SHORT, times, hops, latency) - usual
     return usual - (1.0 - SAVED_STEPS) * (usual + margin * further)
-
-
-def _step_seconds(rung: Rung, times: IntervalTimes, hops: int) -> float:
-    waited = waiting(times.travel * rung.bits, hops, rung.overlap, times.step)
-    return times.step + (times.encoding + waited) / rung.interval
 
 
 @dataclass
@@ -42,7 +37,7 @@ class ShortRounds:
     is_on: bool = False
     lost: float = 0.0
 
-    def observe(self, ladder: Ladder, hops: int) -> None:
+    def observe(self, ladder: Ladder, hops: int, latency: float = 0.0) -> None:
         """Judge the last round, after the ladder has taken the times of an interval."""
         recent = ladder.recent
         if len(recent) < FRAGMENTS:
@@ -53,9 +48,9 @@ class ShortRounds:
             encoding=median(each.encoding for each in recent),
         )
         if self.is_on:
-            lost = -saving(ladder.rung, times, hops)
+            lost = -saving(ladder.rung, times, hops, latency=latency)
         else:
-            lost = ladder.rung.interval * saving(ladder.rung, times, hops, margin=UP)
+            lost = ladder.rung.interval * saving(ladder.rung, times, hops, UP, latency)
         self.lost = max(0.0, self.lost + lost)
         if ladder.rung.bits < SHORT.bits:
             self._switch(False)

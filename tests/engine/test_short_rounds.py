@@ -72,7 +72,8 @@ def test_few_replicas_and_recommenders_never_take_them(options):
 @pytest.mark.slow
 def test_ranks_take_them_as_forecast_and_leave_them_when_the_link_falls():
     run = simulation(NEAR, 4).run(44)
-    assert rung_of(run) == SHORT == forecast(plans.slow_link(), 4, SHAPES, 44, NEAR, STEP).rung
+    assert rung_of(run) == SHORT == forecast(plans.slow_link(), 4, SHAPES, 44, NEAR, STEP, short_rounds=True).rung
+    assert forecast(plans.slow_link(), 4, SHAPES, 44, NEAR, STEP).rung == RUNGS[0]
     assert settled(plans.slow_link(), 4, SHAPES, NEAR, STEP, shortens=True) == SHORT
     before = [runner.rounds for runner in run.engines[0].runners]
     assert [runner.rounds - 2 for runner in run.run(8).engines[0].runners] == before

@@ -149,7 +149,8 @@ def test_ranks_in_cyclic_order_are_not_taken_for_machines():
     def attach(**options):
         module = Regressor()
         with listening() as lines, dopt.attach(module, module.configure_optimizers(), "powersgd", **options) as run:
-            return run.plan.within, "not consecutive" in "".join(lines)
+            within = run.plan.within
+        return within, "not consecutive" in "".join(lines)
 
     def job(rank):
         os.environ.update(NODE_RANK=str(rank % 2), LOCAL_RANK=str(rank // 2))

@@ -33,6 +33,8 @@ STRATEGIES: dict[str, Any] = {
     "gossip": GossipStrategy,
     "short rounds": lambda: DiLoCoStrategy(4),
     "one long round": lambda: DiLoCoStrategy(1000),
+    "one long round with overlap": lambda: DiLoCoStrategy(1000, overlap=2),
+    "short rounds with overlap": lambda: DiLoCoStrategy(4, overlap=2),
 }
 
 

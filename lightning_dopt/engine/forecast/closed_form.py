@@ -20,11 +20,20 @@ from lightning_dopt.compress.base import Codec, Shape
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.compress.packing import Packing
 from lightning_dopt.engine.forecast.cost import Shapes
-from lightning_dopt.engine.link_fitter import may_shorten
 from lightning_dopt.flat.slots import FlatTensors, buckets
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.apply import Delay
-from lightning_dopt.sync.ladder import BITS, FRAGMENTS, RUNGS, UP, IntervalTimes, Rung, codec_of, excess
+from lightning_dopt.sync.ladder import (
+    BITS,
+    FRAGMENTS,
+    RUNGS,
+    UP,
+    IntervalTimes,
+    Rung,
+    best_for_updates,
+    codec_of,
+    excess,
+)
 from lightning_dopt.sync.schedules import Every
 from lightning_dopt.sync.short_rounds import SHORT, saving
 from lightning_dopt.sync.transport import TwoPhase, choose, sums
@@ -85,7 +94,7 @@ def closed_form(
         step_seconds = max(step_seconds)
     step = float(step_seconds)
     if plan.fit_link and n > 1:
-        rung = settled(plan, n, shapes, common, step, shortens=may_shorten(plan, n))
+        rung = settled(plan, n, shapes, common, step)
         if rung is None:
             return None
         return closed_form(on_rung(plan, rung), n, shapes, link, step_seconds)
@@ -147,6 +156,10 @@ def settled(
             durations += [message.seconds for message in messages]
         slowest_phases[bits] = max(durations, key=sum, default=[0.0])
     rungs = [rung for rung in RUNGS if rung.bits > 1 or not plan.pools]
+    if plan.pools:
+        phases = slowest_phases[BITS[0]]
+        times = IntervalTimes(sum(phases) / BITS[0], step_seconds, encoding)
+        rungs = rungs[: rungs.index(best_for_updates(times, len(phases), rungs)) + 1]
     for rung in rungs:
         phases = slowest_phases[rung.bits]
         times = IntervalTimes(sum(phases) / rung.bits, step_seconds, encoding)

@@ -104,6 +104,7 @@ def forecast(
     evaluate: Literal["consensus", "auto"] = "consensus",
     inside_sites: bool = True,
     devices: int = 1,
+    short_rounds: bool = False,
 ) -> Forecast:
     """Compute the cost of ``steps`` optimizer steps of a plan, end of training included.
 
@@ -129,6 +130,7 @@ def forecast(
         evaluate: The option of the strategy.
         inside_sites: Whether bytes count that stay inside a site.
         devices: The ranks of a machine, which share its link. Messages between them take no bandwidth.
+        short_rounds: Whether ``slow_link`` may take rounds of 4 steps, as it does on CPUs and in a ``Simulation``. GPUs never do.
 
     Raises:
         ValueError: a plan that does not suit ``n``, parameters it does not find, or a number out of range.
@@ -148,6 +150,8 @@ def forecast(
     world.counts_inside_sites = inside_sites
     named = {name: torch.empty(tuple(shape), dtype=dtype, device=META) for name, shape in parameters.items()}
     engine = SizedEngine(plan, named, world, {"buffers": torch.empty(buffers, device=META)}, lr)
+    if engine.fitter is not None and not short_rounds:
+        engine.fitter.short = None
     memory = engine.memory()
     means = Means(engine, one_per_rank("forecast", link, n) or [Link()], crossing=not inside_sites)
 

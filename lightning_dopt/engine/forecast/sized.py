@@ -238,6 +238,11 @@ class _SizedFitter(LinkFitter):
     def _busy_seconds(self) -> float:
         return max(rank.clock.now - rank.clock.stall_s for rank in cast(AllRanks, self.world).ranks)
 
+    @property
+    @override
+    def _known_round_trip(self) -> float:
+        return min(rank.clock.link.latency for rank in cast(AllRanks, self.world).ranks)
+
     @override
     def _maximum(self, values: list[float]) -> list[float]:
         # The all-reduce is started only to count its bytes.

@@ -43,6 +43,8 @@ class Collectives(BaseStrategy, DDPStrategy):
     on_lost_peer: OnLostPeer = "end"
     engine: Engine | None = None
     world: ProcessGroupWorld | None = None
+    _has_awaited_save = False
+    """Whether the last save has ended with an agreement of all ranks, so that it needs no barrier."""
 
     def __init__(self, *, start_method: StartMethod, **options: Any) -> None:
         check_choice(type(self).__name__, "start_method", start_method, ("popen", "spawn", "fork", "forkserver"))
@@ -103,8 +105,11 @@ class Collectives(BaseStrategy, DDPStrategy):
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Write a checkpoint. Under Ray each rank's file ends up in the folder that this rank has named."""
+        commits = self.store.commits
         super().save_checkpoint(checkpoint, filepath, storage_options)
+        self._has_awaited_save = self.store.commits > commits
         if ray_train.in_worker(self) and not self.interrupted:
+            self._has_awaited_save = False
             ray_train.move_own_file(self, str(filepath))
 
     @override
@@ -131,6 +136,9 @@ class Collectives(BaseStrategy, DDPStrategy):
     @override
     def barrier(self, *args: Any, **kwargs: Any) -> None:
         """Wait for all ranks that have not failed."""
+        is_usual_save = type(self).save_checkpoint is Collectives.save_checkpoint
+        if args == ("Trainer.save_checkpoint",) and self._has_awaited_save and is_usual_save:
+            return
         if self._survivors is None or self.interrupted:
             super().barrier(*args, **kwargs)
         else:

@@ -88,7 +88,7 @@ class LoopDriver:
         self._stepping: int | None = None
         """The index of the optimizer that steps next, until its gradients are synchronized."""
         self._has_warned_of_silence = False
-        self._notices = MethodNotices()
+        self.notices = MethodNotices()
         self._plan = plan
         self.toggled: set[int] = set()
         """The identities of the weights that ``training_step`` freezes and unfreezes by itself. They count as trainable."""
@@ -444,7 +444,7 @@ class LoopDriver:
             self._has_told_of_variates = True
             if engine.world.rank == 0:
                 rank_zero_info(f"slow_link, step {engine.step}: {variates.notice}")
-        self._notices.after_syncs(engine)
+        self.notices.after_syncs(engine)
 
     def _begin_to_communicate(self) -> None:
         self._has_communicated = True
@@ -460,7 +460,7 @@ class LoopDriver:
             as_it_is: Whether the weights must not move again, so that messages in flight are only waited for.
         """
         self.warn_of_silence()
-        self._notices.finish(self.engine)
+        self.notices.finish(self.engine)
         self.net.finish()
         if as_it_is:
             later.flush()
@@ -545,6 +545,7 @@ class PlanDriver(LoopDriver):
         is_known = steps > 0 and self.automatic
         if not is_known:
             steps = math.inf
+        self.notices.steps = steps
         self._has_warned_of_silence = checks.warn_of_silence(self.engine, steps, self.engine.world.size)
         checks.warn_of_dense_run(self.engine.plan, steps)
         warn_of_few_rounds(self.engine.plan, self.trainer)

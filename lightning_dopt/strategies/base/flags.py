@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_dopt.comm import groups, outside
+from lightning_dopt.comm import direct, groups, outside
 from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.processes.stop_signal import StopSignal
@@ -21,8 +21,8 @@ from lightning_dopt.strategies.base.written import WrittenWeights
 
 PendingStop = Callable[[], bool]
 """Waits for an exchange, acts on its result, and returns whether all ranks stop."""
-PendingFlags = Callable[[], list[int]]
-"""Waits for an exchange, and returns its result."""
+PendingFlags = Callable[[], list[tuple[int, ...]]]
+"""Waits for an exchange, and returns for each flag its values on all ranks."""
 
 _WHERE = "agreement between steps"
 
@@ -41,7 +41,7 @@ class SendingRank(Protocol):
 class FlagExchange:
     """Exchanges flags on the default group. Each method starts a collective, and returns a function that waits for it.
 
-    The ledger counts the waits under ``"stop"``.
+    The ledger counts the waits of steps under ``"stop"``.
 
     Args:
         rank: The strategy.
@@ -54,10 +54,10 @@ class FlagExchange:
 
     def reduce_stop(self, stop: bool, signal: StopSignal, writes: WrittenWeights | None) -> PendingStop:
         """Start to exchange whether any rank stops, was warned of SLURM's time limit, or has found written weights."""
-        pending = self.maximum([stop, signal.requeues], writes)
+        pending = self.gather([stop, signal.requeues], writes)
 
         def wait() -> bool:
-            flags = pending()
+            flags = [max(values) for values in pending()]
             if writes is not None:
                 *flags, any_written = flags
                 if any_written:
@@ -78,20 +78,34 @@ class FlagExchange:
         outside.count_broadcast(values.nbytes, 0)
         return lambda: _act_on(self._wait(work, values), signal)
 
-    def maximum(self, flags: list[int], writes: WrittenWeights | None) -> PendingFlags:
-        """Start an all-reduce of the maximum. With ``writes``, one more flag at the end says that weights were written."""
+    def gather(self, flags: list[int], writes: WrittenWeights | None, holds_step: bool = True) -> PendingFlags:
+        """Start to gather the flags of all ranks.
+
+        Args:
+            flags: Those of this rank.
+            writes: If given, one more flag at the end says that weights were written.
+            holds_step: Whether a step waits for them, and not a validation or the end of an epoch.
+        """
         if writes is None:
             values = upload(flags, torch.int64, self._rank.root_device)
         else:
             values = upload([*flags, 0], torch.int64, self._rank.root_device)
             # This flag may be a tensor on the device. Putting it into the list would wait for the device.
             values[-1] = writes.written
-        outside.count_all_reduce(values.nbytes)
+        size = dist.get_world_size()
+        rows = values.new_zeros(size, len(values))
         with self._name_failed_rank(_WHERE):
-            work = dist.all_reduce(values, dist.ReduceOp.MAX, async_op=True)
-        return lambda: self._wait(work, values)
+            if direct.is_by_gloo(values):
+                # It takes one round trip. Unlike single messages, it also completes if a fit ends without waiting for it.
+                work = dist.all_to_all_single(rows, values.repeat(size, 1), async_op=True)
+                outside.count_all_gather(values.nbytes)
+            else:
+                rows[dist.get_rank()] = values
+                work = dist.all_reduce(rows, dist.ReduceOp.MAX, async_op=True)
+                outside.count_all_reduce(rows.nbytes)
+        return lambda: list(zip(*self._wait(work, rows, holds_step), strict=True))
 
-    def _wait(self, work: Any, values: Tensor) -> list[int]:
+    def _wait(self, work: Any, values: Tensor, holds_step: bool = True) -> list[Any]:
         began = time.perf_counter()
         with self._name_failed_rank(_WHERE):
             if values.is_cpu:
@@ -99,7 +113,7 @@ class FlagExchange:
             else:
                 # The values are read next, which would block without a timeout.
                 groups.complete(work, self._rank.timeout)
-        self._rank.ledger.stalled("stop", time.perf_counter() - began)
+        self._rank.ledger.stalled("stop" if holds_step else "consensus", time.perf_counter() - began)
         return values.tolist()
 
 

@@ -8,8 +8,10 @@ from typing import Any
 
 from torch import nn
 
+from lightning_dopt.comm import outside
 from lightning_dopt.comm.ledger import Ledger, all_reduce_bytes
 from lightning_dopt.engine import Engine
+from lightning_dopt.lightning import _private
 from lightning_dopt_command.units import as_bytes
 
 _LITTLE = 0.05
@@ -32,7 +34,13 @@ class Gain:
         self._began = time.perf_counter()
         self._sent = ledger.bytes + ledger.overhead
         self._crossing = ledger.crossing
-        self._waited = ledger.stall_s
+        self._waited = self._all_waits
+        _private.around_blocking_collectives(outside.waiting)
+
+    @property
+    def _all_waits(self) -> float:
+        """The seconds of waiting in the plan, in Lightning's collectives and in the user's."""
+        return self._ledger.stall_s + outside.tally().waited
 
     def line(
         self,
@@ -53,7 +61,7 @@ class Gain:
         steps = step - self._step
         if steps <= 0:
             return ""
-        own_share = (ledger.stall_s - self._waited) / (time.perf_counter() - self._began)
+        own_share = (self._all_waits - self._waited) / (time.perf_counter() - self._began)
         own = (ledger.crossing - self._crossing, own_share)
         reports = {0: own} if gather is None else gather(own)
 

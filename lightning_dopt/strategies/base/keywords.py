@@ -53,6 +53,7 @@ class PlanOptions(FixedRankOptions, total=False):
     state_dtype: StateDtype | None
     shard_outer: bool | None
     last_round: bool | None
+    sync_dist: Literal["logged", "always"]
 
 
 class PooledOptions(PlanOptions, total=False):

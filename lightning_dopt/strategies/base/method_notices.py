@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
+
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.table_steps import is_gossip
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
-from lightning_dopt.outer.pooled import long_rounds_warning
+from lightning_dopt.outer.pooled import few_updates_warning, long_rounds_warning
+from lightning_dopt.strategies.base.outer_momentum import few_rounds
 from lightning_dopt.sync import payoff
 from lightning_dopt.sync.ladder import RUNGS, Rung
 
@@ -14,7 +17,10 @@ class MethodNotices:
     """Remembers what has been said, also if a fit replaces its engine."""
 
     def __init__(self) -> None:
+        self.steps = math.inf
+        """The length of the run, if it was known at its start."""
         self._has_told = False
+        self._has_warned_of_updates = False
         self._has_warned_of_rung = False
 
     def after_syncs(self, engine: Engine) -> None:
@@ -27,12 +33,23 @@ class MethodNotices:
             self._tell(engine, fitter.rung)
         if not self._has_warned_of_rung:
             self._warn_of_rung(engine, fitter.rung)
+        self._warn_of_updates(engine, self.steps)
 
     def finish(self, engine: Engine) -> None:
         """Print the line of a run that has never settled. It names the last rung, unless that is still the first."""
         if engine.fitter is not None:
             rung = engine.fitter.rung
             self._tell(engine, None if rung == RUNGS[0] else rung)
+        if math.isinf(self.steps):
+            self._warn_of_updates(engine, engine.step)
+
+    def _warn_of_updates(self, engine: Engine, steps: float) -> None:
+        """Warn of too few updates, if the start of the run could not foresee that."""
+        if not engine.plan.pools or self._has_warned_of_updates or few_rounds(engine.plan, self.steps):
+            return
+        if line := few_updates_warning(steps, engine.runners[-1].sync.when.period or 1):
+            self._has_warned_of_updates = True
+            rank_zero_warn(line)
 
     def _tell(self, engine: Engine, rung: Rung | None = None) -> None:
         if self._has_told:

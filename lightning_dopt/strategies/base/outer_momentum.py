@@ -8,6 +8,7 @@ from typing import Any
 
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.outer import BoundedNesterov, FromOptimizer, GossipMomentum, Outer, ScaledNesterov
+from lightning_dopt.outer.pooled import few_updates_warning
 from lightning_dopt.plan import Plan
 
 MODERATE = 0.5
@@ -25,7 +26,9 @@ def rounds_needed(momentum: float) -> int:
 
 
 def few_rounds(plan: Plan, steps: float) -> str | None:
-    """Return a line of advice if a run of ``steps`` steps has some rounds, but too few for the plan's outer momentum."""
+    """Return a line of advice if a run of ``steps`` steps has some rounds, but too few for the plan's outer step."""
+    if plan.pools:
+        return few_updates_warning(steps, plan.syncs[-1].when.period or 1)
     if plan.fit_link or not math.isfinite(steps):
         return None
     for sync in plan:

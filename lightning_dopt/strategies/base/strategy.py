@@ -18,7 +18,7 @@ from typing_extensions import Self, override
 from lightning_dopt._utils.checks import check_duration, check_flag
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.checkpoints.rank_files import RankFiles
-from lightning_dopt.comm import groups, hosting, outside, plain, single
+from lightning_dopt.comm import direct, groups, hosting, outside, plain, single
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.waits import Waiting
@@ -317,8 +317,11 @@ class BaseStrategy(RankFiles):
         """Reduce a tensor over all ranks, by default to the mean, as for ``self.log(..., sync_dist=True)``."""
         if isinstance(tensor, Tensor) and dist.is_initialized():
             self._on_collective()
+            if direct.can_reduce(tensor, reduce_op, group):
+                with self._name_failed_rank("reduction of a metric"):
+                    return direct.reduce_(tensor, reduce_op, group)
             outside.count_all_reduce(tensor.nbytes, group)
-        with self._name_failed_rank("reduction of a metric"):
+        with self._name_failed_rank("reduction of a metric"), outside.waiting():
             # Lightning does not move logged values to the device.
             if devices.must_move_to_device(tensor, self.root_device, group):
                 reduced = super().reduce(tensor.to(self.root_device), group, reduce_op)  # type: ignore[safe-super]
@@ -331,7 +334,7 @@ class BaseStrategy(RankFiles):
         if dist.is_initialized():
             self._on_collective()
             outside.count_all_gather(tensor.nbytes, group)
-        with self._name_failed_rank("all_gather"):
+        with self._name_failed_rank("all_gather"), outside.waiting():
             if devices.must_move_to_device(tensor, self.root_device, group):
                 return super().all_gather(tensor.to(self.root_device), group, sync_grads).cpu()
             return super().all_gather(tensor, group, sync_grads)

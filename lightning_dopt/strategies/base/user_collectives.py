@@ -27,9 +27,15 @@ _IN_MODULE = (
     "and the like from training"
 )
 _AT_LINE = (
-    "this line calls a collective in every step, which waits for the link; training is faster without sync_dist=True "
-    "or all_gather here, or with on_step=False"
+    "this line calls a collective in every step, which waits for the link; training is faster if it does so only in "
+    "steps that log. A value with sync_dist=True waits only if it is monitored in every step, or with sync_dist='always'"
 )
+
+
+def has_own_steps(plan: Plan) -> bool:
+    """Return whether ranks take steps without waiting for all others."""
+    has_local_steps = any(sync.when.period != 1 for sync in plan)
+    return has_local_steps or (bool(plan.syncs) and not keeps_replicas_equal(plan.between_replicas()))
 
 
 class UserCollectives:
@@ -42,9 +48,7 @@ class UserCollectives:
     """
 
     def __init__(self, plan: Plan, world_size: int, per_machine: int) -> None:
-        has_local_steps = any(sync.when.period != 1 for sync in plan)
-        replicas_differ = bool(plan.syncs) and not keeps_replicas_equal(plan.between_replicas())
-        self._is_watching = world_size > 1 and (has_local_steps or replicas_differ)
+        self._is_watching = world_size > 1 and has_own_steps(plan)
         self._per_machine = per_machine if per_machine < world_size else 1
         self._count = self._total()
         self._in_a_row = 0
@@ -93,9 +97,10 @@ class UserCollectives:
 
     def on_strategy_collective(self) -> None:
         """Note the line that has asked the strategy for a collective."""
-        if self._warns_next and not self._finding:
+        if self._is_watching and not self._finding:
             self._finding = _AT_LINE
-            self._line = user_code.caller()
+            if self._warns_next:
+                self._line = user_code.caller()
 
     def after_forward(self, module: Any) -> None:
         """Note the collectives of a module, before its optimizer adds any."""

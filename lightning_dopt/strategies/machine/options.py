@@ -35,6 +35,7 @@ _ALREADY_SO: dict[str, tuple[Any, ...]] = {
     "evaluate": ("auto", "consensus", "anchor"),
     "shard_outer": (True, False),
     "last_round": (True,),
+    "sync_dist": ("always",),
     "state_dtype": ("float32",),
 }
 """Values that ask for what a site does anyway: it validates the run's model, and keeps that once."""

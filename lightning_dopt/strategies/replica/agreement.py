@@ -61,9 +61,12 @@ class Agreement:
         self._changes = changes
         self._watch = watch
         self._last_step = driver.engine.step
+        self._have_ended_epoch = False
+        """Whether a validation has just shown that no rank has a further batch."""
 
     def is_due(self) -> bool:
         """Return whether ranks agree before the next step, because they synchronize in it anyway."""
+        self._have_ended_epoch = False
         engine = self._driver.engine
         if engine.world.leave_out is not None:
             # Ranks send their request with a sync, and look for those of the others in the step after it.
@@ -74,6 +77,9 @@ class Agreement:
         """Start to agree before a step with a sync. If the plan's messages can carry a request, send only that."""
         self._rank.look_for_writes()
         engine = self._driver.engine
+        if self.signal.late and engine.only_applies:
+            # Flags leave with a message and are read at its apply, so that they have as long to travel.
+            return lambda: False
         requests = engine.agreement_requests
         trainable_changed = self._changes.trainable_changed
         # New layers need mean gradients in this very step. All ranks add them alike, so none has to be asked.
@@ -109,6 +115,8 @@ class Agreement:
             self._driver.writes.protect()
         if not self._rank.in_step or self._rank.interrupted:
             return
+        if place == Place.EPOCH and self._have_ended_epoch and not self._changes.trainable_changed:
+            return
         with ExitStack() as stack:
             if self._watch is not None:
                 stack.enter_context(self._watch.resting(self._driver.engine.step))
@@ -129,15 +137,16 @@ class Agreement:
         return wait_if_asked
 
     def _start(self, stop: bool, place: Place) -> PendingStop:
-        """Start one small all-reduce with the place and the flags of each rank."""
-        # With zeros for all other ranks, the maximum gathers the places.
-        places = [0] * self._rank.world_size
-        places[self._rank.global_rank] = place.at(self._driver.engine.step)
-        flags = [*places, stop, self.signal.requeues, self._changes.trained_changed]
-        pending = self._flags.maximum(flags, self._driver.writes)
+        """Start to exchange the place and the flags of each rank."""
+        step = self._driver.engine.step
+        has_more_batches = not self._driver.trainer.is_last_batch
+        flags = [place.at(step), stop, self.signal.requeues, has_more_batches, self._changes.trained_changed]
+        pending = self._flags.gather(flags, self._driver.writes, holds_step=place == Place.BATCH)
 
         def wait() -> bool:
-            *reached, any_stops, any_requeues, trainable_changed, any_written = pending()
+            reached, *news = pending()
+            any_stops, any_requeues, any_has_batches, trainable_changed, any_written = map(any, news)
+            self._have_ended_epoch = place == Place.VALIDATION and not any_has_batches
             kinds = set(map(Place.of, reached))
             # A run that is saved at the start of a validation would not repeat that validation.
             all_train = kinds <= {Place.ALONE, Place.BATCH}

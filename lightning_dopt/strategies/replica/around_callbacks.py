@@ -53,11 +53,6 @@ class BeforeCallbacks(Callback):
         trainer.callbacks.append(AfterCallbacks(self.strategy))
 
     @override
-    def on_validation_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        """Log the distance between replicas."""
-        self.strategy.log_distance()
-
-    @override
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """Check that all ranks are at the end of the epoch."""
         self.strategy.after_epoch()
@@ -77,9 +72,10 @@ class AfterCallbacks(Callback):
 
     @override
     def on_validation_epoch_start(self, trainer: Any, pl_module: Any) -> None:
-        """Average what callbacks have swapped in."""
+        """Average what callbacks have swapped in. Log the distance now, so that it is reduced with the module's values."""
         trainer.callbacks.remove(self)
         self.strategy.after_validation_callbacks()
+        self.strategy.log_distance()
 
     @override
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:

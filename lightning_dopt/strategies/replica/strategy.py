@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
 from functools import cached_property, partial
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import torch
 from torch.optim import Optimizer
@@ -31,10 +32,12 @@ from lightning_dopt.lightning import (
     TrainerFn,
     TrainerStatus,
     _private,
+    _private_logging,
     is_overridden,
 )
 from lightning_dopt.plan import Plan, StateDtype, Sync
 from lightning_dopt.processes.stop_signal import StopSignal
+from lightning_dopt.processes.stop_step import store_of_run
 from lightning_dopt.strategies.base import PlanDriver
 from lightning_dopt.strategies.base.anchor_model import check_anchors
 from lightning_dopt.strategies.base.checks import (
@@ -42,7 +45,7 @@ from lightning_dopt.strategies.base.checks import (
     refuse_unequal_ranks,
     warn_of_averages,
 )
-from lightning_dopt.strategies.base.collectives import Collectives, StartMethod
+from lightning_dopt.strategies.base.collectives import Collectives, StartMethod, T
 from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.driver import make_engine
 from lightning_dopt.strategies.base.gain import Gain
@@ -52,7 +55,7 @@ from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.base.replicas import Replicas
 from lightning_dopt.strategies.base.settle import Given
 from lightning_dopt.strategies.base.start import share_start
-from lightning_dopt.strategies.base.user_collectives import UserCollectives
+from lightning_dopt.strategies.base.user_collectives import UserCollectives, has_own_steps
 from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
 from lightning_dopt.strategies.replica import settling
 from lightning_dopt.strategies.replica.agreement import Agreement
@@ -61,11 +64,13 @@ from lightning_dopt.strategies.replica.batch_norm import BatchNormGroup, within_
 from lightning_dopt.strategies.replica.changes import Changes
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
 from lightning_dopt.strategies.replica.evaluation import Evaluation
+from lightning_dopt.strategies.replica.logged_values import LoggedValues
 from lightning_dopt.strategies.replica.manual import ManualSteps
 from lightning_dopt.strategies.replica.options import check_ranks, check_tolerance, given_plan
 from lightning_dopt.strategies.replica.pacer import Pacer, check_module, check_pace, skipped_loss
 from lightning_dopt.strategies.replica.places import Place
 from lightning_dopt.strategies.replica.rhythm import Rhythm
+from lightning_dopt.strategies.replica.time_limits import TimeLimits
 from lightning_dopt.sync.pace import LocalSteps
 
 
@@ -126,6 +131,9 @@ class ReplicaStrategy(Collectives):
             there are several nodes, and 1 otherwise. ``None`` means ``"auto"`` for the methods ``"gossip"``, ``"slow_link"`` and
             ``"pooled"``, and for plans that keep all replicas equal, such as compressed gradients; otherwise it means 1.
             A resumed run keeps the replicas that it began with, if they still fit the nodes.
+        sync_dist: When the values of training steps with ``self.log(..., sync_dist=True)`` are reduced, if replicas differ.
+            ``"logged"``: for loggers, checkpoints, validations and monitors; other steps repeat the last result, and do not
+            wait. ``"always"``: in every step.
 
     Raises:
         ValueError: an argument or a plan that cannot work, when the strategy or the Trainer is made.
@@ -139,6 +147,7 @@ class ReplicaStrategy(Collectives):
     """Whether the plan can follow steps that pass Lightning's wrapper by, and optimizers that are replaced."""
     _takes_within = True
     """Whether this class leaves it to the option ``within`` which ranks form a replica."""
+    sync_dist = "logged"
     writes = True
     """Whether this rank takes part in writing checkpoints."""
     rescued: str | None = None
@@ -158,6 +167,9 @@ class ReplicaStrategy(Collectives):
     _changes: Changes | None = None
     _agreement: Agreement | None = None
     _evaluation: Evaluation | None = None
+    _logged: LoggedValues | None = None
+    _time_limits: TimeLimits | None = None
+    _run_store: Any = None
     _device: torch.device | None = None
 
     _begun = False
@@ -197,8 +209,10 @@ class ReplicaStrategy(Collectives):
         shard_outer: bool | None = None,
         last_round: bool | None = None,
         within: int | Literal["auto"] | None = None,
+        sync_dist: Literal["logged", "always"] = "logged",
     ) -> None:
         name = type(self).__name__
+        self.sync_dist = check_choice(name, "sync_dist", sync_dist, ("logged", "always"))
         if not self._takes_within and within is not None:
             raise RefusalError(f"{name}(within={within!r}): arranges its ranks by itself; remove within")
         named = syncs[0] if len(syncs) == 1 and plan is None else plan
@@ -355,6 +369,12 @@ class ReplicaStrategy(Collectives):
 
         self._agreement = Agreement(self, self.driver, self._flags, self._changes, self._watch)
         self._evaluation = Evaluation(self, self.driver, self._agreement, self._checkpoints)
+        if self.in_step:
+            with self._name_failed_rank("comparison of options"):
+                self._run_store = store_of_run()
+        if self.in_step and not (self.pace or self.leave_out or self.steps_alone or self._joins_hosted_runs):
+            self._logged = LoggedValues(trainer, self._run_store, self._name_failed_rank)
+        self._fit_logging_to_plan()
         self._handle_signals(self._agreement)
         trainer.callbacks.insert(0, BeforeCallbacks(self, gradients=not self.driver.idle))
         self._batch_norm = within_replicas(self)
@@ -371,6 +391,7 @@ class ReplicaStrategy(Collectives):
             "clock": self.clock_index,
             "pace": self.pace,
             "leave_out": self.leave_out,
+            "sync_dist": self.sync_dist,
         }
         return ", ".join([repr(self.plan), *(f"{name}={value!r}" for name, value in options.items())])
 
@@ -403,11 +424,18 @@ class ReplicaStrategy(Collectives):
         self.consensus.is_last_step = self._is_last_step
         self.consensus.is_stopping = self._is_stopping
         self._user_collectives = UserCollectives(self.plan, self.world_size, self.machines.size)
+        self._fit_logging_to_plan()
         measures_steps = self.pace is not None or self.measure_every > 0
         self._has_local_steps = self.driver.idle and not measures_steps and not self.driver.index.several
         if self.pacer is not None:
             self.pacer.engine = self.engine
         self._connect_manual_steps(self.driver)
+
+    def _fit_logging_to_plan(self) -> None:
+        """Spare the steps Lightning's collectives, unless each waits for all ranks anyway."""
+        if self._logged is not None:
+            self._logged.defers = self.sync_dist == "logged" and has_own_steps(self.plan)
+            self._time_limits = TimeLimits() if has_own_steps(self.plan) else None
 
     def _connect_manual_steps(self, driver: PlanDriver) -> None:
         self._close_manual_steps()
@@ -647,12 +675,35 @@ class ReplicaStrategy(Collectives):
     @property
     def logs(self) -> bool:
         """Whether :meth:`log_communication` has something to do after this batch."""
+        if self._logged is not None and self._logged.is_due:
+            return True
         return self.driver is not None and self.driver.meter.due(self.driver.engine)
 
     def log_communication(self) -> None:
         """Log what the ledger has counted, where Lightning writes logs and at the end of an epoch."""
+        if self._logged is not None:
+            self._logged.before_callbacks()
         if self.driver is not None and self.consensus is not None:
             self.driver.meter.log_if_due(self.driver.engine, self.consensus.distance)
+
+    @override
+    def broadcast(self, obj: T, src: int = 0) -> T:
+        """Send plain data of rank ``src`` to all ranks. Lightning's questions for the time mostly need no message."""
+        question = _private_logging.clock_question(sys._getframe(1))
+        if question is None or self._time_limits is None or self._logged is None:
+            return super().broadcast(obj, src)
+        callback, seconds_left, not_yet = question
+        if not self._time_limits.is_up(callback, obj != not_yet, seconds_left, super().broadcast):
+            return cast(T, not_yet)
+        self._logged.before_save()
+        return cast(T, not not_yet)
+
+    def _after_batches(self) -> None:
+        """Give the hooks of a validation or of an epoch's end exact values. Collective."""
+        if self._logged is not None:
+            self._logged.reduce()
+        if self._time_limits is not None:
+            self._time_limits.forget()
 
     # ------------------------------------------------------------------ agreement between steps
 
@@ -664,11 +715,13 @@ class ReplicaStrategy(Collectives):
         self._fit_signals_to_plan()
 
     def _fit_signals_to_plan(self) -> None:
-        """Choose how ranks answer a signal if the next sync of the present plan is far away. Collective."""
+        """Choose how ranks answer a signal if the next sync of the present plan is far away."""
         assert self.engine is not None
         assert self._agreement is not None
         assert self._signal is not None
-        self._signal.late = self.plan.overlaps or self.leave_out > 0
+        # Between two machines gossip is a mean of all, so ranks agree in each step. That must be hidden like its message.
+        hides_each_step = any(sync.apply.order == "awc" and sync.when.period == 1 for sync in self.plan)
+        self._signal.late = self.plan.overlaps or self.leave_out > 0 or (hides_each_step and self.engine.together)
         self._signal.exchange_now = None
         if not self.in_step or self.leave_out > 0:
             return
@@ -676,8 +729,7 @@ class ReplicaStrategy(Collectives):
             self._signal.exchange_now = self._agreement.between_syncs
         elif self._watch is not None and (self.engine.together or not self.tolerant):
             # The usual agreement would take two rounds with overlap, and up to 32 between neighbors.
-            with self._name_failed_rank("comparison of options"):
-                self._signal.agree_through_store(self._watch, lambda: self._step)
+            self._signal.agree_through_store(self._watch, lambda: self._step, self._run_store)
 
     def _trains_alone(self) -> bool:
         """Whether ranks take steps of their own now, so that they cannot synchronize before the next one."""
@@ -721,6 +773,7 @@ class ReplicaStrategy(Collectives):
         syncs_while_training = any(not sync.when.at_end for sync in self.plan)
         if self._agreement is not None and syncs_while_training:
             self._agreement.compare_places(Place.EPOCH)
+        self._after_batches()
 
     # ------------------------------------------------------------------ validation and checkpoints
 
@@ -729,6 +782,7 @@ class ReplicaStrategy(Collectives):
         self._checkpoints.hide()
         if self._evaluation is not None and self.fitting:
             self._evaluation.begin_validation()
+            self._after_batches()
 
     @override
     def on_validation_start(self) -> None:
@@ -827,7 +881,9 @@ class ReplicaStrategy(Collectives):
         if self.consensus is not None:
             self.consensus.hide()
             self.consensus.known.forget()
-        self._agreement = self._evaluation = None
+        if self._logged is not None:
+            self._logged.close()
+        self._agreement = self._evaluation = self._logged = self._run_store = None
         driver, self.driver = self.driver, None
         if driver is not None:
             driver.close()

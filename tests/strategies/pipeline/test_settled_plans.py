@@ -34,7 +34,7 @@ def fit(strategy, replica, devices, path=None, **options):
 
 
 def pipelines(plan):
-    return dopt.PipelineStrategy(pipeline_size=2, plan=plan, num_microbatches=2)
+    return dopt.PipelineStrategy(network="net", pipeline_size=2, plan=plan, num_microbatches=2)
 
 
 def test_clipping_takes_the_norm_of_all_stages():

@@ -251,8 +251,7 @@ class ElasticWorld(ProcessGroupWorld):
         """See :class:`ProcessGroupWorld`; members communicate over gloo."""
         return not tensor.is_cpu
 
-    @property
-    def _sends_directly(self) -> bool:
+    def _sends_directly(self, most_ranks: int = 0) -> bool:
         return False  # members change
 
     def _start_reduce(self, tensor: Tensor, op: Any) -> Any:

@@ -1,0 +1,101 @@
+"""On a link with latency, each collective that no computing hides costs a round trip. These tests count them."""
+
+import os
+from collections import Counter
+from datetime import timedelta
+
+import pytest
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+
+import lightning_dopt as dopt
+from tests.support.round_trips import RoundTrips
+from tests.support.trainer_tools import Regressor, adam, on_ranks, regression, trainer
+
+pytestmark = pytest.mark.slow
+STEPS, LOGGED = 40, 25
+ORDINARY = range(8, STEPS)
+
+
+class Library(Regressor):
+    def training_step(self, *arguments):
+        loss = super().training_step(*arguments)
+        if self.global_step < self.logs_until:
+            self.log_dict({f"part{k}": k * loss for k in range(5)}, sync_dist=True)
+        return loss
+
+
+def place(rank, devices):
+    os.environ.update(NODE_RANK=str(rank // devices), LOCAL_RANK=str(rank % devices), LOCAL_WORLD_SIZE=str(devices))
+
+
+def blocking(trips):
+    """Return the number of messages and collectives that were awaited at once, by step."""
+    return Counter(wait.started for wait in trips.waits if not wait.hidden_by and wait.started in ORDINARY)
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("devices", [1, 2])
+def test_ordinary_steps_wait_for_no_round_trip(devices, tmp_path):
+    def fit(trips, name, logs_until=STEPS, **options):
+        module = Library(optimizer=adam)
+        module.logs_until = logs_until
+        trips.watch(module.net)
+        size = {"num_nodes": 4 // devices, "max_steps": STEPS, "log_every_n_steps": LOGGED, "limit_val_batches": 0}
+        trainer(name, devices, **size, **options).fit(module, regression(1024))
+        return blocking(trips)
+
+    def job(rank):
+        place(rank, devices)
+        trips = RoundTrips()
+        for name in ("slow_link", "pooled"):
+            callbacks = [EarlyStopping("part1"), ModelCheckpoint(tmp_path, train_time_interval=timedelta(hours=9))]
+            # The values of the logger's row come from three ranks.
+            assert fit(trips, name, callbacks=callbacks, max_time={"hours": 9}) == {LOGGED: 3}, name
+            flags = [wait for wait in trips.waits if wait.kind.startswith("alltoall") and wait.started in ORDINARY]
+            assert {wait.hidden_by for wait in flags} == {2}
+        # Neighbors agree with all others before every 32nd step.
+        assert fit(trips, "gossip") == {1: {LOGGED: 3, 31: 1}, 2: {LOGGED: 3}}[devices]
+        # Gradients cannot be hidden. They take two phases between four machines and one between two, and flags go with them.
+        of_gradients = fit(trips, "compressed_ddp", logs_until=0)
+        assert max(count for step, count in of_gradients.items() if step not in (16, 32)) <= {1: 9, 2: 4}[devices]
+
+    on_ranks(job, 4, timeout=250)
+
+
+@pytest.mark.parametrize("devices", [1, 2])
+def test_the_steps_of_a_plain_loop_do_not_either(devices):
+    def job(rank):
+        place(rank, devices)
+        trips = RoundTrips()
+        for name in ("slow_link", "pooled"):
+            module = Regressor()
+            optimizer = adam(module.parameters())
+            trips.watch(module.net)
+            with dopt.attach(module, optimizer, name):
+                for batch in regression(4 * STEPS):
+                    optimizer.zero_grad()
+                    module.loss(batch).backward()
+                    optimizer.step()
+            assert trips.waits
+            assert not blocking(trips), name
+
+    on_ranks(job, 4, timeout=250)
+
+
+@pytest.mark.smoke
+def test_a_validation_and_its_checkpoint_take_twelve_collectives(tmp_path):
+    class Improves(Regressor):
+        def validation_step(self, batch, index):
+            self.log_dict({f"score{k}": -float(self.current_epoch) for k in range(5)}, sync_dist=True)
+
+    def job(rank):
+        place(rank, 1)
+        trips = RoundTrips()
+        module = Improves()
+        trips.watch(module.net)
+        saver = ModelCheckpoint(tmp_path, monitor="score0")
+        trainer("gossip", 1, num_nodes=2, max_epochs=3, callbacks=[saver]).fit(module, regression(), regression(8))
+        return blocking(trips)[8]
+
+    # Between two ranks, each collective is one operation.
+    assert on_ranks(job) == [12, 12]
