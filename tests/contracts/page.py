@@ -90,6 +90,7 @@ These patches remain:
 | the import | `_CheckpointConnector._select_ckpt_path` | fits under `dopt host` and `dopt join`, where it notices a forgotten strategy. An entry point of Lightning imports the package there |
 | the import | `_check_config_and_set_final_flags` of the other Lightning package | its Trainers with our strategies, which are told what to import first |
 | the first strategy | `_CheckpointConnector._select_ckpt_path`, `resume_start` | this package's strategies: ranks agree on the checkpoint |
+| the first fit or `attach` | `torch.distributed.Work.wait` | blocking collectives, which are timed for the last line of a run |
 | the first fixed ranks under `dopt host` or `dopt join` | how `torch.distributed` encodes objects and creates groups | the whole process: nothing is unpickled, and groups across machines use gloo |
 | the first `SiteStrategy` | `BatchSizeFinder.setup`, `_check_scale_batch_size_configuration` | hosted machines with one device, which may search for a batch size |
 | the first `SlowLinkStrategy`, `SiteStrategy` or `FabricStrategy` | `_check_config_and_set_final_flags` of Lightning's connectors | these strategies, which Lightning would [refuse on MPS](systems.md#apples-mps) |

@@ -254,7 +254,7 @@ class ElasticWorld(ProcessGroupWorld):
     def _sends_directly(self, most_ranks: int = 0) -> bool:
         return False  # members change
 
-    def _start_reduce(self, tensor: Tensor, op: Any) -> Any:
+    def _start_reduce(self, tensor: Tensor, op: Any, label: str) -> Any:
         return self.members.all_reduce(tensor, op)
 
     def _start_gather(self, out: Tensor, payload: Tensor) -> Any:
