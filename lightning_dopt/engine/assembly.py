@@ -74,6 +74,7 @@ class EngineAssembly(EngineState):
         *,
         pinned: Collection[str] = (),
         roles: Mapping[str, Role] | None = None,
+        aligned: bool = False,
     ) -> None:
         plan = with_equal_weights(plan, world.size // plan.within)
         plan.check(world.size)
@@ -102,7 +103,7 @@ class EngineAssembly(EngineState):
         selections = [selected(s, self.parameters) for s in plan if s.what.slot not in ("buffers", "optimizer")]
         if flat is None:
             # Each selection becomes a contiguous segment of the buffers, so that a sync sends it without a copy.
-            flat = FlatTensors(self.parameters, [*selections, *self.groups], pinned=pinned)
+            flat = FlatTensors(self.parameters, [*selections, *self.groups], pinned=pinned, aligned=aligned)
         self.flat = flat
         self.flat.places.optimizers = optimizers
         self.means = plan.means(world.size)

@@ -65,6 +65,7 @@ class Engine(EngineOutlook):
             memory that parameters share with each other, are kept anyway.
         roles: ``outer.roles_of(module)``, for ``slow_link``, which treats embeddings differently from other layers. Without it,
             only matrices with 30,000 rows or more are recognized.
+        aligned: Whether parameters of any size begin at multiples of 16 bytes between syncs, as some CUDA kernels demand.
 
     Raises:
         ValueError: the plan does not suit the number of ranks, or selects nothing.

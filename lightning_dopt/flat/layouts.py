@@ -3,6 +3,7 @@
 Syncs read every tensor in its slot of the buffer, in the order of its indices. So messages and checkpoints do not depend on the
 layout, and ranks may have different ones. Between syncs, a tensor with other strides (``channels_last``) lies permuted in its slot.
 A tensor that shares memory with another one, or is pinned, lies in the user's memory, and its slot is a copy.
+A tensor with a slot that is not aligned lies in a spare place of the buffer.
 """
 
 from __future__ import annotations
@@ -24,13 +25,19 @@ class Places:
         tensors: The tensors by name. Of two that share memory, the earlier one's value counts after a sync.
         slots: For each, a contiguous view of the flat buffer with its shape and dtype.
         pinned: Names of tensors that stay in their own memory, see :func:`pinned_parameters`.
+        spares: Aligned views like the slots, for the tensors that need one.
     """
 
     def __init__(
-        self, tensors: Mapping[str, Tensor], slots: Mapping[str, Tensor], pinned: Collection[str] = ()
+        self,
+        tensors: Mapping[str, Tensor],
+        slots: Mapping[str, Tensor],
+        pinned: Collection[str] = (),
+        spares: Mapping[str, Tensor] | None = None,
     ) -> None:
         self.tensors = dict(tensors)
         self.slots = dict(slots)
+        self.spares = dict(spares or {})
         self.pinned = frozenset(pinned)
         self.optimizers: Sequence[Optimizer] = ()
         """Their fused kernels need states with the strides of the parameters."""
@@ -54,6 +61,8 @@ class Places:
     def gather(self) -> None:
         """Make every tensor the contiguous view of its slot, with its present values."""
         away = [name for name, tensor, address in self._addresses if tensor.data_ptr() != address]
+        if away and self.spares:
+            away = self._leave_spares(away)
         if away:
             # share_memory_() moves a whole buffer.
             self._locate()
@@ -66,6 +75,24 @@ class Places:
             self._homes = {}
         if away:
             self._take(away)
+
+    def _leave_spares(self, away: list[str]) -> list[str]:
+        """Move tensors from their spare places into their slots, and return the names of those that are still away."""
+        resting = self._lying_in(self.spares)
+        if len(away) > len(resting):
+            # The user's code may have tied another tensor to one of these.
+            resting -= overlapping(self.tensors)
+        self._move(resting, self.spares, self.slots)
+        return [name for name in away if name not in resting]
+
+    def _lying_in(self, places: Mapping[str, Tensor]) -> set[str]:
+        names = self.spares.keys() - self._homes.keys()
+        return {name for name in names if self.tensors[name].data_ptr() == places[name].data_ptr()}
+
+    def _move(self, names: set[str], sources: Mapping[str, Tensor], targets: Mapping[str, Tensor]) -> None:
+        for name in names:
+            tensor = self.tensors[name]
+            tensor.data = targets[name].copy_(sources[name]).as_strided(tensor.shape, tensor.stride())
 
     def _take(self, names: list[str]) -> None:
         shared = overlapping(self.tensors)
@@ -92,7 +119,8 @@ class Places:
             tensor.data = slot
             if name in self._strides and tensor.is_leaf and _is_strided(tensor.grad):
                 tensor.grad = _like(slot, tensor.grad)
-        self.special = self._gathered = bool(self._strides or self._homes)
+        self._gathered = bool(self._strides or self._homes)
+        self.special = self._gathered or bool(self.spares)
 
     def _in_buffer(self, tensor: Tensor) -> bool:
         return not tensor.is_meta and tensor.untyped_storage().data_ptr() in self._buffers
@@ -102,11 +130,13 @@ class Places:
         """Give tensors their own strides and memory again; gradients and fused states get the strides, too."""
         if self._gathered:
             self._scatter()
+        self._move(self._lying_in(self.slots), self.slots, self.spares)
         for name in (*self._strides, *self._homes):
             tensor = self.tensors[name]
             if tensor.is_leaf and _is_strided(tensor.grad) and _is_dense(tensor):
                 tensor.grad = _like(tensor, tensor.grad)
-        conform_states(self.optimizers)
+        if self._strides or self._homes:
+            conform_states(self.optimizers)
 
     def _scatter(self) -> None:
         replaced = any(self.tensors[n].data_ptr() != self.slots[n].data_ptr() for n in (*self._strides, *self._homes))
@@ -122,7 +152,8 @@ class Places:
         if replaced:
             self._strides = {}
             self._homes = {}
-            self.special = False
+            self.special = bool(self.spares)
+            conform_states(self.optimizers)
 
 
 def overlapping(tensors: Mapping[str, Tensor]) -> set[str]:

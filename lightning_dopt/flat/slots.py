@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, wraps
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 import torch
@@ -36,6 +36,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _EVEN = 16  # elements; tensors with a multiple of this size come first, so that views stay aligned
+ALIGNMENT = 16
+"""Bytes. Some CUDA kernels refuse a weight at an address that is no multiple of this, and others are slower."""
 
 
 @dataclass(frozen=True)
@@ -185,10 +187,16 @@ class FlatTensors:
         tensors: Names and tensors, in the same order on all ranks.
         selections: The names that each sync selects; they determine the layout.
         pinned: Names of tensors that stay in their own memory between syncs.
+        aligned: Whether a tensor that its lane cannot align lies in a spare place behind the lanes between syncs.
     """
 
     def __init__(
-        self, tensors: Mapping[str, Tensor], selections: Iterable[Iterable[str]] = (), *, pinned: Collection[str] = ()
+        self,
+        tensors: Mapping[str, Tensor],
+        selections: Iterable[Iterable[str]] = (),
+        *,
+        pinned: Collection[str] = (),
+        aligned: bool = False,
     ) -> None:
         self.tensors = dict(tensors)
         chosen = [frozenset(s) for s in selections]
@@ -200,29 +208,39 @@ class FlatTensors:
         for key in sorted(by_lane, key=lambda key: (str(key.dtype), str(key.device), key.selected)):
             by_buffer.setdefault((key.dtype, key.device), []).append(by_lane[key])
         self._groups: list[tuple[frozenset[str], Lane]] = []
+        spares: dict[str, Tensor] = {}
         for (dtype, device), parts in by_buffer.items():
-            self._lay_out(dtype, device, parts)
+            spares |= self._lay_out(dtype, device, parts, aligned)
         slots = {f.name: shaped(f.of(lane.live), self.tensors[f.name]) for lane in self.lanes for f in lane.fields}
         # Of two tensors that share memory, Places keeps the value of the earlier one.
         most_synced = sorted(self.tensors, key=lambda name: -sum(name in s for s in chosen))
-        self.places = Places({name: self.tensors[name] for name in most_synced}, slots, pinned)
+        self.places = Places({name: self.tensors[name] for name in most_synced}, slots, pinned, spares)
 
-    def _lay_out(self, dtype: torch.dtype, device: torch.device, parts: list[list[str]]) -> None:
-        """Allocate one buffer, with a lane for each list of names."""
-        shapes = {name: real(self.tensors[name].detach()).shape for names in parts for name in names}
-        flat = torch.empty(sum(shape.numel() for shape in shapes.values()), dtype=dtype.to_real(), device=device)
-        start = 0
-        for names in parts:
-            offset = 0
-            fields = []
-            # Tensors that keep the alignment come first; the sort is stable.
-            for name in sorted(names, key=lambda n: self.tensors[n].numel() % _EVEN != 0):
-                field = Field(name, offset, shapes[name])
-                fields.append(field)
-                offset += field.numel
-            lane = Lane(flat[start : start + offset], fields)
-            self._groups.append((frozenset(names), lane))
-            start += offset
+    def _lay_out(
+        self, dtype: torch.dtype, device: torch.device, parts: list[list[str]], aligned: bool
+    ) -> dict[str, Tensor]:
+        """Allocate one buffer, with a lane for each list of names. Return the spare places."""
+        dtype = dtype.to_real()
+        lanes = [self._fields(names) for names in parts]
+        # Messages and checkpoints have the layout of a lane, so there can be gaps only between lanes.
+        odd = [field for fields in lanes for field in fields if aligned and field.offset * dtype.itemsize % ALIGNMENT]
+        lengths = [sum(field.numel for field in fields) for fields in lanes] + [field.numel for field in odd]
+        starts = list(accumulate((length + -length % _EVEN for length in lengths[:-1]), initial=0))
+        flat = torch.zeros(starts[-1] + lengths[-1], dtype=dtype, device=device)
+        segments = (flat[start : start + length] for start, length in zip(starts, lengths, strict=True))
+        for names, fields in zip(parts, lanes, strict=True):
+            self._groups.append((frozenset(names), Lane(next(segments), fields)))
+        return {field.name: shaped(next(segments).view(field.shape), self.tensors[field.name]) for field in odd}
+
+    def _fields(self, names: list[str]) -> list[Field]:
+        offset = 0
+        fields = []
+        # Tensors that keep the alignment come first; the sort is stable.
+        for name in sorted(names, key=lambda n: self.tensors[n].numel() % _EVEN != 0):
+            field = Field(name, offset, real(self.tensors[name].detach()).shape)
+            fields.append(field)
+            offset += field.numel
+        return fields
 
     @property
     def lanes(self) -> list[Lane]:
@@ -280,7 +298,8 @@ class FlatTensors:
         self.hand_back()
         shared = overlapping(self.tensors)
         for name, tensor in self.tensors.items():
-            if tensor.data_ptr() == self.places.slots[name].data_ptr() and name not in shared:
+            place = self.places.spares.get(name, self.places.slots[name])
+            if tensor.data_ptr() == place.data_ptr() and name not in shared:
                 tensor.data = tensor.data.clone()
 
 

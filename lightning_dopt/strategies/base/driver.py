@@ -592,4 +592,5 @@ def make_engine(
         offload=offload,
         pinned=pinned_parameters(module),
         roles=roles_of(module),
+        aligned=True,
     )

@@ -89,6 +89,7 @@ def _make_engine(
         optimizers=index.optimizers,
         pinned=pinned_parameters(module),
         roles=roles_of(module),
+        aligned=True,
     )
     if engine.passes == 2:
         raise RefusalError(

@@ -71,7 +71,7 @@ class BilevelEngine(Engine):
         plan.check(world.size)
         parameters = {**lower, **upper}
         parts = [_selections(plan.lower, lower), _selections(plan.upper, upper)]
-        flat = FlatTensors(parameters, [*parts[0], *parts[1], lower, upper])
+        flat = FlatTensors(parameters, [*parts[0], *parts[1], lower, upper], aligned=True)
         super().__init__(
             plan,
             parameters,
