@@ -43,6 +43,7 @@ from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.late import LateGradients
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.flat.slots import Handover
 from lightning_dopt.plan import Plan
 
 _NONFINITE, _CHANGED, _ASKS = 1, 2, 4
@@ -182,6 +183,14 @@ class GradientHalf:
             flags_changed = partial(self._flags_changed, group)
         for k, gradient in enumerate(self._largest_first[group]):
             gradient.watch(flags_changed, scale, early=k == 0)
+
+    def hand_over(self, handover: Handover) -> None:
+        """Choose the tensors that get the results from now on."""
+        if self._machine is not None:
+            self._machine.hand_over(handover)
+        for runners in self.runners:
+            for gradient in runners:
+                gradient.handover = handover
 
     def _can_undo(self, group: int) -> bool:
         """Return whether a dropped round leaves no trace. A budget would keep what it has chosen in that round."""

@@ -17,7 +17,7 @@ from lightning_dopt.engine.bucket_order import BucketOrder
 from lightning_dopt.engine.nonfinite import FINITE, silence_bucket
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.engine.unreached import unreached
-from lightning_dopt.flat.slots import Field, FlatGradients
+from lightning_dopt.flat.slots import Field, FlatGradients, Handover
 
 
 class GradientRunner:
@@ -32,7 +32,7 @@ class GradientRunner:
         parameters: All parameters by name, in the order of the module.
         guarded: Whether a bucket that is not finite is sent as zeros and noted, if it is sent before all gradients are known.
         undo: Whether memories are to be as before if the step is given up; costs a second copy of them.
-        adopts: Whether gradients become views of their bucket once it has them, as with DDP's ``gradient_as_bucket_view``.
+        adopts: Whether no other sync reads the gradients, so that they may move into their bucket once it has them.
     """
 
     def __init__(
@@ -46,10 +46,11 @@ class GradientRunner:
     ) -> None:
         self.guarded = guarded
         self.undo = undo
-        self.adopts = adopts and len(copies) > 1
+        self._may_adopt = adopts and len(copies) > 1
+        self.handover = Handover.NEW
         self._copied: list[int] = []
         """The buckets with gradients that have been copied, and not yet freed."""
-        self._collecting: list[set[str]] | None = None
+        self._collecting: list[dict[str, int]] | None = None
         """After :meth:`collect`, the names of the gradients that each bucket still lacks."""
         self.nonfinite = FINITE
         """Whether a bucket of this step was not finite."""
@@ -64,12 +65,22 @@ class GradientRunner:
         self._starts = list(accumulate((len(copy.parameters) for copy in copies), initial=0))
         """Where the parameters of each bucket begin in :attr:`present`."""
         self._handles: list[RemovableHandle] = []
-        self._missing: list[set[str]] | None = None
-        """After :meth:`watch`, the names of the gradients that each bucket still lacks."""
+        self._arrivals = [{field.name: 1 for field in copy.lane.fields} for copy in copies]
+        """How often a backward pass adds to each gradient of each bucket. Each reentrant checkpoint does so once."""
+        self._missing: list[dict[str, int]] | None = None
+        """After :meth:`watch`, the arrivals that each bucket still lacks."""
+        self._has_seen_graph = False
+        self._only_counts = False
+        """Whether the present pass sends nothing, because its arrivals are not known."""
         self._sent = 0
         self._flags_changed: Callable[[], bool] | None = None
         self.alarm = Alarm()
         """Travels in the last bucket of a step, if :meth:`watch` asks for it."""
+
+    @property
+    def adopts(self) -> bool:
+        """Whether gradients become views of their bucket during backward, which frees their own memory."""
+        return self._may_adopt and self.handover is Handover.VIEWS
 
     @property
     def order(self) -> list[int]:
@@ -123,20 +134,23 @@ class GradientRunner:
         self.scale = scale
         self._missing = self._install_hooks() if early else []
         self._sent = 0
+        self._only_counts = False
         self._order.begin_pass()
         self._hops = hops.Hops()
         self.nonfinite = FINITE
 
-    def expect_only(self, loss: Tensor) -> None:
-        """Let no bucket wait for a parameter that this loss does not use."""
+    def expect_only(self, loss: Tensor | None) -> None:
+        """Let no bucket wait for a parameter that this loss does not use. ``None`` stands for passes of the user's own."""
         # The search takes time on the host, which a model that uses all its parameters spends only once.
-        if not self._missing or not (self._order.is_open or self._has_lacked_gradients):
+        if not self._missing or (self._has_seen_graph and not self._has_lacked_gradients):
             return
-        unused = unreached(loss, self.parameters)
+        unused = None if loss is None else unreached(loss, self.parameters)
+        self._only_counts = unused is None and not self._has_seen_graph
+        self._has_seen_graph = True
         for names in self._missing:
-            if not names.isdisjoint(unused):
+            for name in names.keys() & (unused or ()):
                 self._has_lacked_gradients = True
-                names.difference_update(unused)
+                del names[name]
 
     def agree_on_order(self, world: World) -> Comm[None]:
         """After the first watched step, take the order of its backward pass. Collective."""
@@ -148,14 +162,14 @@ class GradientRunner:
         if self.adopts:
             self._collecting = self._install_hooks()
 
-    def _install_hooks(self) -> list[set[str]]:
-        """Put hooks on the parameters, if there are several buckets, and return the names in each bucket."""
+    def _install_hooks(self) -> list[dict[str, int]]:
+        """Put hooks on the parameters, if there are several buckets, and return the arrivals of each bucket."""
         if not self._handles and len(self.copies) > 1:
             for k, copy in enumerate(self.copies):
                 for field in copy.lane.fields:
                     self._handles.append(self._hook(k, field.name))
         if self._handles:
-            return [{f.name for f in copy.lane.fields} for copy in self.copies]
+            return [dict(arrivals) for arrivals in self._arrivals]
         return []
 
     def _gather(self, bucket: int) -> None:
@@ -173,26 +187,38 @@ class GradientRunner:
             if self._missing is not None:
                 self._on_gradient(bucket, name)
             elif self._collecting is not None and name in self._collecting[bucket]:
-                self._collecting[bucket].remove(name)
+                del self._collecting[bucket][name]
                 # Nothing is sent, so that the buffer holds this rank's own gradients.
                 if not self._collecting[bucket]:
                     self.copies[bucket].gather()
                     self.copies[bucket].adopt()
 
-        return self.parameters[name].register_post_accumulate_grad_hook(arrived)  # type: ignore[no-untyped-call]
+        parameter = self.parameters[name]
+        # The user's code may have frozen it for this step, and only a trainable tensor takes a hook.
+        is_trainable = parameter.requires_grad
+        handle = parameter.requires_grad_().register_post_accumulate_grad_hook(arrived)  # type: ignore[no-untyped-call]
+        parameter.requires_grad_(is_trainable)
+        return handle
 
     def _on_gradient(self, bucket: int, name: str) -> None:
         assert self._missing is not None
         if bucket in self.order[: self._sent]:
             raise RuntimeError(
-                f"the gradient of {name!r} changed after it had been sent: backward ran twice for one step; use "
-                "what=Gradients(bucket_mb=0), or manual optimization"
+                f"the gradient of {name!r} changed after it had been sent: backward ran twice for one step; checkpoint "
+                "with use_reentrant=False, use manual optimization, or give a plan what=Gradients(bucket_mb=0)"
             )
         self._adopt()
-        self._missing[bucket].discard(name)
-        if self._missing[bucket]:
+        missing = self._missing[bucket]
+        awaited = missing.pop(name, 0)
+        if awaited > 1:
+            missing[name] = awaited - 1
+        elif not awaited and self._only_counts:
+            self._arrivals[bucket][name] += 1
+        if missing:
             return
         self._order.completed(bucket)
+        if self._only_counts:
+            return
         while self._sent < len(self.order) and not self._missing[self.order[self._sent]]:
             self._send_next()
 
@@ -266,10 +292,8 @@ class GradientRunner:
             if self.scale is not None:
                 # The scaler divides by it again.
                 self.copies[k].lane.live.mul_(self.scale)
-            if used is None:
-                self.copies[k].scatter()
-            else:
-                self.copies[k].scatter(used[self._starts[k] : self._starts[k + 1]])
+            of_bucket = None if used is None else used[self._starts[k] : self._starts[k + 1]]
+            self.copies[k].scatter(of_bucket, self.handover)
 
     def abandon(self) -> None:
         """Drop this round, once its results are complete: memories are as before it."""

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from lightning_dopt.flat.slots import Field, FlatGradients, Lane
+from lightning_dopt.flat.slots import Field, FlatGradients, Handover, Lane
 
 
 class Packed:
@@ -55,7 +55,7 @@ class PackedGradients(FlatGradients):
         self.packed.gather()
 
     @override
-    def scatter(self, used: Sequence[bool] | None = None) -> None:
+    def scatter(self, used: Sequence[bool] | None = None, handover: Handover = Handover.NEW) -> None:
         self.packed.source.live.zero_()
         self.packed.scatter()
-        super().scatter(used)
+        super().scatter(used, handover)

@@ -12,8 +12,8 @@ _OF_TORCH = ("CompiledFunctionBackward", "GeneratedBackwardFor")
 """The functions that torch makes for compiled graphs and for custom operators. They get all their tensors as arguments."""
 
 
-def unreached(loss: Tensor, parameters: Mapping[str, Tensor]) -> set[str]:
-    """Return the names of the parameters outside the graph of a loss; none if the graph may not show all that are used."""
+def unreached(loss: Tensor, parameters: Mapping[str, Tensor]) -> set[str] | None:
+    """Return the names of the parameters outside the graph of a loss; ``None`` if the graph may not show all that are used."""
     if loss.grad_fn is None:
         return set()
     reached = set()
@@ -22,7 +22,7 @@ def unreached(loss: Tensor, parameters: Mapping[str, Tensor]) -> set[str]:
     while open_nodes:
         node = open_nodes.pop()
         if _may_hide_parameters(node):
-            return set()
+            return None
         if hasattr(node, "variable"):
             reached.add(id(node.variable))
         for source, _ in node.next_functions:

@@ -7,6 +7,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import cached_property, wraps
 from itertools import accumulate, pairwise
 from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
@@ -314,6 +315,17 @@ def gathered(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[A
     return wrapped
 
 
+class Handover(Enum):
+    """The tensors in which parameters get the result of a sync of their gradients."""
+
+    OWN = auto()
+    """The gradients that a backward pass has just written, as under DDP."""
+    NEW = auto()
+    """New ones, since the user's code may have assigned tensors that it still needs."""
+    VIEWS = auto()
+    """Views of the buffer, which the next sync overwrites, as with DDP's ``gradient_as_bucket_view``."""
+
+
 class FlatGradients:
     """A flat copy of the gradients, with the layout of the parameters.
 
@@ -356,21 +368,36 @@ class FlatGradients:
         """After :meth:`gather`: make the gradients views of the buffer, which frees their own memory."""
         for p, gradient in zip(self.parameters, self._gradients, strict=True):
             if p.grad is not None and p.grad.layout == torch.strided and p.is_contiguous():
-                p.grad = gradient
+                p.grad = gradient.detach()
 
-    def scatter(self, used: Sequence[bool] | None = None) -> None:
-        """Set the gradients to views of the buffer, without copying. Sparse gradients become sparse again.
+    def scatter(self, used: Sequence[bool] | None = None, handover: Handover = Handover.NEW) -> None:
+        """Give the gradients the values of the buffer. Sparse gradients become sparse again.
 
         Args:
             used: For each parameter, whether any rank has a gradient; the others get none. ``None`` means all.
+            handover: The tensors that get the values.
         """
-        for k, (p, view) in enumerate(zip(self.parameters, self.views, strict=True)):
+        as_views = handover is Handover.VIEWS
+        in_place = handover is Handover.OWN
+        targets = []
+        results = []
+        for k, (p, result) in enumerate(zip(self.parameters, self._gradients, strict=True)):
             if used is not None and not used[k]:
                 p.grad = None
             elif k in self._sparse:
-                p.grad = view.to_sparse(1)
+                p.grad = self.views[k].to_sparse(1)
+            elif as_views:
+                # An assignment to `p.grad.data` must not reach the tensor through which the buffer is filled.
+                p.grad = result.detach()
             else:
-                p.grad = self._gradients[k]
+                target = p.grad if in_place else None
+                if target is None:
+                    target = p.grad = torch.empty_like(p)
+                targets.append(target)
+                results.append(result)
+        if targets:
+            with torch.no_grad():
+                copy_each(targets, results)
 
 
 STATISTICS = ("running_mean", "running_var")

@@ -14,9 +14,9 @@ from typing_extensions import override
 
 from lightning_dopt._utils.patch import ignore, patch
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.strategies.base.driver import LoopDriver
+from lightning_dopt.strategies.base.driver import LoopDriver, not_compiled
 from lightning_dopt.strategies.base.optimizers import parameters_of
-from lightning_dopt.strategies.base.step_hooks import StepHooks, not_compiled
+from lightning_dopt.strategies.base.step_hooks import StepHooks
 from lightning_dopt.strategies.base.user_collectives import UserCollectives
 
 UNSEEN_STEPS = 16
@@ -108,7 +108,7 @@ class Steps(StepHooks):
     def _with_sync(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
         self._begin_step()
         self._synced.add(self.driver.position(optimizer))
-        return self.driver.wrap(closure, optimizer)
+        return partial(self.driver.uncompiled, self.driver.wrap(closure, optimizer))
 
     def _record_gradient(self, position: int, parameter: Any) -> None:
         self._last_gradients[position] = (parameter.grad, parameter.grad._version)

@@ -1,4 +1,4 @@
-"""Two nodes of two mock GPUs: synchronized batch normalization, and manual optimization with a loss scale."""
+"""Two nodes of two mock GPUs: synchronized batch normalization, manual optimization with a loss scale, and addresses."""
 
 import contextlib
 import copy
@@ -14,7 +14,7 @@ import lightning_dopt as dopt
 from tests.support import manual_modules
 from tests.support.device_tools import DEVICE, MARKS, device_ranks
 from tests.support.nodes import LastWeights, listening
-from tests.support.trainer_tools import Regressor, adam, flat
+from tests.support.trainer_tools import Regressor, adam, flat, regression
 
 pytestmark = MARKS
 # Four bits would round the shares of two devices otherwise than the message of one.
@@ -102,3 +102,19 @@ def test_manual_optimization_with_a_loss_scale_keeps_the_devices_of_a_node_equal
     assert torch.equal(weights[2], weights[3])
     assert max(scales) < 2.0**127
     assert sum(losses) < 0.95 * before
+
+
+def with_odd_sizes(place, name):
+    shifted = nn.Linear(4, 4, device=DEVICE)
+    shifted.weight.data = torch.ones(17, device=DEVICE)[1:].view(4, 4)
+    with pytest.raises(RuntimeError, match="aligned to 16 bytes"):
+        shifted(torch.ones(2, 4, device=DEVICE))
+    module = Regressor(
+        lambda: nn.Sequential(nn.Linear(4, 5), nn.Linear(5, 7), nn.Linear(7, 16), nn.Linear(16, 1)), adam
+    )
+    on_two_nodes(place, name, max_epochs=2).fit(module, regression(), regression())
+
+
+@pytest.mark.parametrize("name", STRATEGIES)
+def test_weights_of_any_size_have_addresses_that_the_device_takes(device, name):
+    device.run(with_odd_sizes, 2, DEVICE, name)

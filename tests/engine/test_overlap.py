@@ -75,7 +75,7 @@ def test_an_overflow_in_the_last_bucket_leaves_no_trace_of_the_earlier_ones(rank
     assert min(early_messages(ranks, codec, range(LAYERS), within, (8.0, 8.0, 4.0, 16.0), 1)) >= 4
 
 
-@pytest.mark.parametrize(("reentrant", "expected"), [(False, {"2.weight"}), (True, set())])
+@pytest.mark.parametrize(("reentrant", "expected"), [(False, {"2.weight"}), (True, None)])
 def test_no_parameter_counts_as_unused_where_the_graph_may_hide_one(reentrant, expected):
     layers = nn.ModuleList(nn.Linear(2, 2, bias=False) for _ in range(3))
     loss = checkpoint(layers[1], layers[0](torch.ones(2)), use_reentrant=reentrant).sum()

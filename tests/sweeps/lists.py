@@ -8,6 +8,7 @@ from tests.sweeps.harness import Trial
 TITLES = {
     "trainer_features": "callbacks, precisions and tuner of Lightning",
     "manual_optimization": "patterns of manual optimization, on two nodes of two",
+    "drawn_modules": "drawn modules, with a lossless codec and resumed",
     "schedulers": "schedulers of torch and timm",
     "optimizers": "optimizers of torch, timm and transformers",
     "layers": "layers of `torch.nn`",

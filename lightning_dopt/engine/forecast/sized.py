@@ -27,7 +27,7 @@ from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.engine.placement import state_bytes
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner
-from lightning_dopt.flat.slots import FlatGradients, Lane
+from lightning_dopt.flat.slots import FlatGradients, Handover, Lane
 from lightning_dopt.outer import pooled
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.transport import busiest, may_relay, sums
@@ -200,7 +200,7 @@ class _NoCopy(FlatGradients):
         pass
 
     @override
-    def scatter(self, used: Sequence[bool] | None = None) -> None:
+    def scatter(self, used: Sequence[bool] | None = None, handover: Handover = Handover.NEW) -> None:
         pass
 
 

@@ -18,6 +18,7 @@ from lightning_dopt.engine.equal import KnownMeans, digests
 from lightning_dopt.engine.shared_model import CompressedMean, anchors_of, mean_is_costly
 from lightning_dopt.flat.slots import STATISTICS, Lane, real, shaped
 from lightning_dopt.lightning import rank_zero_info
+from lightning_dopt.strategies.base import _private_ddp
 from lightning_dopt.strategies.base.anchor_model import has_anchors
 from lightning_dopt.strategies.base.start import COSTLY, NOTICEABLE
 from lightning_dopt.strategies.base.weights import LeftWeights, WeightSwap
@@ -125,7 +126,8 @@ class ConsensusModel:
         if self.module is None:
             return {}
         trained = {id(p) for p in self.engine.parameters.values()}
-        every = self.module.named_parameters()
+        own = _private_ddp.ignored(self.module)
+        every = [(n, p) for n, p in self.module.named_parameters() if n not in own]
         return {n: p for n, p in every if id(p) not in trained and (p.is_floating_point() or p.is_complex())}
 
     def _present_hashes(self) -> list[int]:

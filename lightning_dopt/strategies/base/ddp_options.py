@@ -22,7 +22,7 @@ NEEDLESS = (
     "output_device",
     "dim",
 )
-"""These tune DDP's wrapper around the module. No strategy here has one, so any value is accepted."""
+"""These tune DDP's wrapper around the module. They do not change its result, so any value is accepted."""
 
 _BUFFERS = ("broadcast_buffers", "forward_sync_buffers")
 _HOOK = "hooks belong to DDP's wrapper; compress with a codec, as in CompressedDDPStrategy(codec='fp16') or strategy='powersgd'"
@@ -44,6 +44,11 @@ REFUSED: dict[str, tuple[Any, str]] = {
     **dict.fromkeys(_BUFFERS, (True, "this strategy has no rank with buffers of its own; remove it")),
 }
 """Where a strategy lacks one of these: the value that asks for nothing, and the reason to refuse others."""
+
+
+def followed(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the given options of DDP that a strategy reads during a fit."""
+    return {name: options[name] for name in ("gradient_as_bucket_view", "broadcast_buffers") if name in options}
 
 
 def translated(owner: str, known: Collection[str], options: Mapping[str, Any]) -> dict[str, Any]:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
+import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 from typing_extensions import override
 
@@ -25,6 +26,7 @@ from lightning_dopt.engine.placement import Offload
 from lightning_dopt.engine.unstepped import UnsteppedWeights, without_optimizer
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import pinned_parameters
+from lightning_dopt.flat.slots import Handover
 from lightning_dopt.lightning import LightningModule, _private, rank_zero_info, rank_zero_warn
 from lightning_dopt.outer import roles_of
 from lightning_dopt.plan import Plan
@@ -67,6 +69,8 @@ class LoopDriver:
 
     automatic = True
     """Whether each step is one forward and backward pass of the whole module, unlike Lightning's manual optimization."""
+    bucket_views = False
+    """Whether the user has asked for DDP's ``gradient_as_bucket_view``."""
 
     def __init__(
         self,
@@ -81,6 +85,8 @@ class LoopDriver:
         self.loop = loop
         self.module = loop.module
         self.scaler = loop.scaler
+        self.uncompiled = not_compiled(lambda function, *args: function(*args))
+        """Calls a function with arguments. Without it, a compiled step of the user's would trace the whole engine."""
         self._make = make
         self._clock = clock
         self._watches = watches
@@ -90,8 +96,6 @@ class LoopDriver:
         self._has_warned_of_silence = False
         self.notices = MethodNotices()
         self._plan = plan
-        self.toggled: set[int] = set()
-        """The identities of the weights that ``training_step`` freezes and unfreezes by itself. They count as trainable."""
         self.unstepped = self._watch_steps(plan)
         self._connect()
         self.net = SafetyNet(lambda: self.engine, compares=plan is not None or self.engine.within_machine)
@@ -175,15 +179,6 @@ class LoopDriver:
         if self._plan is None or not trained or not weights.keys() >= set(trained):
             return []
         return [weights[name] for name in set(trained).symmetric_difference(self.trained)]
-
-    @contextmanager
-    def untoggled(self) -> Iterator[None]:
-        """Within the block, the :attr:`toggled` weights require a gradient."""
-        frozen = [p for p in self.module.parameters() if id(p) in self.toggled and not p.requires_grad]
-        with ExitStack() as stack:
-            for parameter in frozen:
-                stack.callback(parameter.requires_grad_(True).requires_grad_, False)
-            yield
 
     @property
     def has_other_optimizers(self) -> bool:
@@ -292,7 +287,26 @@ class LoopDriver:
             engine.run(engine.buffer_sync.before_forward(engine.step + 1))
 
     def wrap(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
-        """Return a closure that also synchronizes the gradients of an optimizer.
+        """Return a closure that also synchronizes the gradients of an optimizer, for loops that announce no backward pass."""
+        has_backward = closure is not ignore
+        closure = self.for_step(closure, optimizer)
+        if self.idle:
+            return closure
+
+        def closure_and_sync() -> Any:
+            position = self._stepping = self.position(optimizer)
+            self.expect_gradients(from_backward=has_backward)
+            if self._watches:
+                self.watch_gradients(position, with_scale=has_backward)
+            out = closure()
+            self._stepping = None
+            self.sync_gradients(position)
+            return out
+
+        return closure_and_sync
+
+    def for_step(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
+        """Return a closure that takes as many passes as the plan needs, and looks for written weights.
 
         Raises:
             ValueError: manual optimization steps twice where the plan needs a forward pass in between.
@@ -300,23 +314,24 @@ class LoopDriver:
         engine = self.engine
         position = self.position(optimizer)
         self._refuse_second_step(position)
-        has_backward = closure is not ignore
         closure = self.writes.before_update(closure)
-        if self.idle:
+        if not engine.corrections:
             return closure
 
-        def closure_and_sync() -> Any:
-            self._stepping = position
-            if self._watches:
-                self.watch_gradients(with_scale=has_backward)
-            out = first_pass(engine, closure) if engine.corrections else closure()
+        def all_passes() -> Any:
+            out = first_pass(engine, closure)
             if engine.passes == 2:
                 second_pass(engine, closure, self.module, self.group(position))
-            # Usually after_backward() has done this. It has not if the closure has run two backward passes, or none.
-            self._sync_gradients()
             return out
 
-        return closure_and_sync
+        return all_passes
+
+    def expect_gradients(self, from_backward: bool) -> None:
+        """Say where the gradients of the next exchange come from. Only those of a backward pass may be overwritten."""
+        if self.bucket_views:
+            self.engine.half.hand_over(Handover.VIEWS)
+        else:
+            self.engine.half.hand_over(Handover.OWN if from_backward else Handover.NEW)
 
     def _refuse_second_step(self, position: int) -> None:
         if position == self.index.clock and not self.automatic and not self.engine.begun:
@@ -331,23 +346,22 @@ class LoopDriver:
         self.padding.clear_gradients()
         return is_complete
 
-    def accept_mean(self, optimizer: Optimizer) -> None:
-        """Take the place of :meth:`wrap` for a step along the complete result of :meth:`average_early`."""
-        position = self.position(optimizer)
-        self._refuse_second_step(position)
-        self.writes.before_update(ignore)()
+    def accept_mean(self, position: int) -> None:
+        """Take the place of :meth:`sync_gradients` for a step along the complete result of :meth:`average_early`."""
         self._note_gradients(position)
         self.engine.run(self.engine.accept_gradients(self.group(position)))
 
-    def watch_gradients(self, with_scale: bool = False) -> None:
+    def watch_gradients(self, position: int | None = None, with_scale: bool = False) -> None:
         """Let gradient syncs start during the next backward pass, if an optimizer steps after it.
 
         Args:
+            position: The index of that optimizer; by default the one that is in a closure of :meth:`wrap`.
             with_scale: Whether they may also do so under loss scaling, which costs a copy of their memories.
         """
-        if self._stepping is None:
+        position = self._stepping if position is None else position
+        if position is None:
             return
-        group = self.group(self._stepping)
+        group = self.group(position)
         scale = self._loss_scale()
         if scale is None or (with_scale and self.engine.half.streaming(group) is not None):
             self.engine.watch_gradients(group, scale=scale)
@@ -359,25 +373,8 @@ class LoopDriver:
             return nullcontext()
         return graphs_cut_at(int(1e6 * gradient.runner.sync.what.bucket_mb))
 
-    def before_backward(self, loss: Tensor) -> None:
-        """Name the loss from which all further gradients of this step come, so that no bucket waits for others."""
-        if self._stepping is None:
-            return
-        gradient = self.engine.half.streaming(self.group(self._stepping))
-        if gradient is not None:
-            gradient.expect_only(loss)
-
-    def after_backward(self) -> None:
-        """Synchronize now, if an optimizer steps after this backward pass, so that hooks see mean gradients."""
-        if self.engine.passes == 1:
-            self._sync_gradients()
-
-    def _sync_gradients(self) -> None:
-        position = self._stepping
-        if position is None:
-            return
-        # Both the closure and after_backward() call this, and only the first call counts.
-        self._stepping = None
+    def sync_gradients(self, position: int) -> None:
+        """Correct and exchange the gradients of the optimizer with an index, which steps next. Collective."""
         self._note_gradients(position)
         self.engine.run(self.engine.on_gradients(self._loss_scale(), self.group(position)))
         self.padding.clear_gradients()
@@ -511,6 +508,7 @@ class PlanDriver(LoopDriver):
         self.trainer = trainer
         self._patches = ExitStack()
         self.automatic = trainer.lightning_module.automatic_optimization
+        self.bucket_views = bool(trainer.strategy.options_of_ddp.get("gradient_as_bucket_view"))
         super().__init__(TrainerLoop(trainer), make, clock, step_seconds, watches, on_write, plan)
         self.meter.trainer = trainer
 
@@ -574,10 +572,11 @@ def make_engine(
     average_buffers: bool,
     offload: Offload,
     engine: type[Engine] = Engine,
+    own_buffers: Collection[str] = (),
 ) -> Engine:
-    """Create the engine of a module and its optimizers."""
+    """Create the engine of a module and its optimizers. It leaves ``own_buffers`` to each rank."""
     # Buffers outside the state dict are taken for constants, such as rotary tables.
-    saved = set(module.state_dict(keep_vars=True))
+    saved = set(module.state_dict(keep_vars=True)).difference(own_buffers)
     return engine(
         plan,
         index.trainable,
@@ -594,3 +593,8 @@ def make_engine(
         roles=roles_of(module),
         aligned=True,
     )
+
+
+def not_compiled(function: Callable[..., Any]) -> Any:
+    """Return a hook that ``torch.compile`` does not trace."""
+    return torch.compiler.disable(lambda *args: function(*args))  # type: ignore[no-untyped-call]

@@ -46,6 +46,7 @@ def accept_options_of_ddp(cls: Any) -> None:
     @functools.wraps(init)
     def wrapper(self: Any, *args: Any, **options: Any) -> None:
         init(self, *args, **without_options_of_ddp(cls, options))
+        self.options_of_ddp = {**self.options_of_ddp, **ddp_options.followed(options)}
 
     cls.__init__ = wrapper
 

@@ -91,7 +91,7 @@ class SafetyNet:
         if is_early or step % _COMPARES_EVERY == 0:
             self._compare(is_end=False)
 
-    def _equal_ranks(self) -> World | None:
+    def equal_ranks(self) -> World | None:
         """Return the ranks that must have the weights of this one, if there are others."""
         engine = self._engine()
         world = engine.world
@@ -105,7 +105,7 @@ class SafetyNet:
 
     def _compare(self, is_end: bool) -> None:
         engine = self._engine()
-        ranks = self._equal_ranks()
+        ranks = self.equal_ranks()
         if ranks is not None:
             apart = engine.run(_apart(engine, ranks))
             later.read(apart, partial(self._warn_of_difference, list(engine.parameters), engine.step, ranks, is_end))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Collection
 
 from torch import nn
 
@@ -16,10 +17,11 @@ NOTICEABLE = 10.0
 """Seconds from which a wait is worth a line."""
 
 
-def share_start(module: nn.Module) -> None:
-    """Give all ranks rank 0's weights and buffers. Only tensors that differ are sent. Collective, on the default group."""
+def share_start(module: nn.Module, own: Collection[str] = ()) -> None:
+    """Give all ranks rank 0's weights and buffers, except their ``own``. Equal ones are not sent. Collective."""
     began = time.perf_counter()
-    sent = equal.share([*module.parameters(), *module.buffers()], 0)
+    tensors = [*module.named_parameters(), *module.named_buffers()]
+    sent = equal.share([tensor for name, tensor in tensors if name not in own], 0)
     if sent >= COSTLY and time.perf_counter() - began >= NOTICEABLE:
         rank_zero_info(
             f"{as_bytes(sent)} of the weights differ between ranks and were sent; with the same seed on all, nothing is"

@@ -8,12 +8,11 @@ from functools import partial
 from types import MethodType
 from typing import Any
 
-import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from lightning_dopt._utils.patch import patch
-from lightning_dopt.strategies.base.driver import LoopDriver
+from lightning_dopt.strategies.base.driver import LoopDriver, not_compiled
 
 
 class StepHooks:
@@ -94,21 +93,21 @@ class StepHooks:
 
     def _sync_and_unscale(self, unscale: Callable[[Optimizer], None], optimizer: Optimizer) -> None:
         # The scaler looks for overflows while it unscales, and must see the gradients that the optimizer will use.
-        self.sync_gradients(optimizer)
+        self.driver.uncompiled(self.sync_gradients, optimizer)
         unscale(optimizer)
 
     def _step(self, step: Callable[..., Any], optimizer: Optimizer, *args: Any, **options: Any) -> Any:
         """Call the ``step`` of an optimizer or a scaler. A scaler calls the optimizer's itself, which is no second step."""
         if self._in_step or not self.follows(optimizer):
             return step(optimizer, *args, **options)
-        self._before_update(optimizer)
+        self.driver.uncompiled(self._before_update, optimizer)
         self._in_step = True
         try:
             result = step(optimizer, *args, **options)
         finally:
             self._in_step = False
-            self._end_update(optimizer)
-        self._after_update(optimizer)
+            self.driver.uncompiled(self._end_update, optimizer)
+        self.driver.uncompiled(self._after_update, optimizer)
         return result
 
     # ------------------------------------------------------------------ all optimizers
@@ -140,8 +139,3 @@ class StepHooks:
             self._in_step = False
             self._end_update(optimizer)
             self._after_update(optimizer)
-
-
-def not_compiled(function: Callable[..., Any]) -> Any:
-    """Return a hook that ``torch.compile`` does not trace."""
-    return torch.compiler.disable(lambda *args: function(*args))  # type: ignore[no-untyped-call]

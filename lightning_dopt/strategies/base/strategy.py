@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from functools import partial, update_wrapper
@@ -33,6 +33,7 @@ from lightning_dopt.processes import devices, failure, rendezvous
 from lightning_dopt.processes.hangs import Hangs
 from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.processes.watch import Watch
+from lightning_dopt.strategies.base import _private_ddp, ddp_options
 from lightning_dopt.strategies.base.checks import refuse_unequal_loaders
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.flags import FlagExchange, PendingStop
@@ -88,6 +89,9 @@ class BaseStrategy(RankFiles):
     log_metrics = True
     log_rows: LogRows | None = None
     """Adds the metrics of the package to the log while a fit trains."""
+    options_of_ddp: Mapping[str, Any] = {}
+    """See :func:`~lightning_dopt.strategies.base.ddp_options.followed`."""
+    _remove_ddp_methods: Callable[[], None] | None = None
     __signature__: inspect.Signature | None
     _watch: Watch | None = None
     _signal: StopSignal | None = None
@@ -118,10 +122,12 @@ class BaseStrategy(RankFiles):
 
         Python itself would name the base class to which a strategy hands its ``**options``.
         """
+        of_ddp = ddp_options.followed(options)
         options = without_options_of_ddp(cls, options)
         refuse_unknown(cls, options)
         replacement = cls._replacement(*args, **options)
         if replacement is not None:
+            replacement.options_of_ddp = of_ddp
             return replacement
         return super().__new__(cls)
 
@@ -225,6 +231,7 @@ class BaseStrategy(RankFiles):
         if self._trainer.state.fn != TrainerFn.FITTING:
             return
         self._own_states = {}
+        self._remove_ddp_methods = _private_ddp.offer_methods(self._trainer.lightning_module)
         outside.begin()
         self._start_watch()
         if self.world_size > 1:
@@ -262,6 +269,7 @@ class BaseStrategy(RankFiles):
         self._close_log_rows()  # a tuner starts training several times in one fit
         if self.log_metrics:
             self.log_rows = LogRows(self._trainer)
+        self._check_requests_to_ddp()
         self._start_training()
         self._warn_at_start()
         self._gain = Gain(self.ledger, self._complete_steps)
@@ -275,6 +283,17 @@ class BaseStrategy(RankFiles):
         if self.driver is not None:
             self.driver.net.before_batch(self._trainer.accumulate_grad_batches)
         super().on_train_batch_start(batch, batch_idx)
+
+    @property
+    def _keeps_ignored_buffers(self) -> bool:
+        return False
+
+    def _check_requests_to_ddp(self) -> None:
+        has_others = self.world_size > 1 or self._joins_hosted_runs
+        # A stored run continues as it began.
+        if has_others and not self._trainer.global_step:
+            shares_gradients = self.driver is not None and any(self.driver.engine.gradients)
+            _private_ddp.check_module(self._trainer.lightning_module, self._keeps_ignored_buffers, shares_gradients)
 
     def _start_training(self) -> None:
         """Follow what checkpoints and the user's hooks have done to the module since ``setup``. Collective."""
@@ -394,6 +413,7 @@ class BaseStrategy(RankFiles):
     @override
     def on_exception(self, exception: BaseException) -> None:
         """Note the error for other ranks, unless all have agreed to stop."""
+        _private_ddp.explain(exception, self.lightning_module)
         hosting.current().failed(self, exception)
         agreed_to_stop = self._signal is not None and self._signal.agreed
         if self._watch is not None and not agreed_to_stop:
@@ -469,6 +489,9 @@ class BaseStrategy(RankFiles):
     def teardown(self) -> None:
         """Release what belongs to this fit, without waiting for other ranks."""
         self._close_log_rows()
+        remove, self._remove_ddp_methods = self._remove_ddp_methods, None
+        if remove is not None:
+            remove()
         driver, self.driver = self.driver, None
         if driver is not None:
             driver.close()

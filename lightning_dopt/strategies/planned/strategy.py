@@ -186,8 +186,8 @@ class PlannedStrategy(ReplicaStrategy):
         self._steps.end_step()
         if self._chosen is None:
             self._choose()
-            assert self.driver is not None
-            self.driver.wrap(lambda: None, optimizer)()  # the gradients are complete: the new plan sends them
+            assert self._passes is not None
+            self._passes.within_step(lambda: None, optimizer)()  # the gradients are complete: the new plan sends them
 
     @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
@@ -220,7 +220,8 @@ class PlannedStrategy(ReplicaStrategy):
         assert driver is not None
 
         def synchronized() -> Any:  # an optimizer may call it several times
-            return closure() if self._chosen is None else driver.wrap(closure, optimizer)()
+            assert self._passes is not None
+            return closure() if self._chosen is None else self._passes.within_step(closure, optimizer)()
 
         out = self.precision_plugin.optimizer_step(optimizer, model=model, closure=synchronized, **options)
         driver.writes.stepped()

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from lightning_dopt.lightning import Callback
+from lightning_dopt.lightning import Callback, is_overridden
 from lightning_dopt.strategies.replica.batch_norm import BatchNormGroup
 
 if TYPE_CHECKING:
@@ -29,6 +29,9 @@ class BeforeCallbacks(Callback):
 
     def __init__(self, strategy: ReplicaStrategy, gradients: bool) -> None:
         self.strategy = strategy
+        module = strategy.lightning_module
+        assert module is not None
+        self._may_skip = module.automatic_optimization and is_overridden("optimizer_step", module)
         if not gradients:
             self.on_after_backward = None  # type: ignore[assignment,method-assign]
 
@@ -40,10 +43,12 @@ class BeforeCallbacks(Callback):
     @property
     @override
     def on_train_batch_end(self) -> Any:
-        """Log the communication of the batch; ``None`` after batches that are not logged."""
-        return self._log if self.strategy.logs else None
+        """Count a skipped step, and log the communication of the batch; ``None`` after batches that need neither."""
+        return self._end_batch if self._may_skip or self.strategy.logs else None
 
-    def _log(self, trainer: Any, pl_module: Any, *_: Any) -> None:
+    def _end_batch(self, trainer: Any, pl_module: Any, *_: Any) -> None:
+        if self._may_skip:
+            self.strategy.count_skipped_step()
         self.strategy.log_communication()
 
     @override

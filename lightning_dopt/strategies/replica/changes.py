@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from torch import nn
-
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.strategies.base.driver import PlanDriver
+from lightning_dopt.strategies.replica.freezing import Freezing
 
 
 class Changes:
@@ -16,9 +15,11 @@ class Changes:
     Args:
         driver: Has the module and its engine.
         reconnect: Replaces the driver's engine by one for the parameters that are trainable now, and calls :meth:`reset`.
+        freezing: Knows which weights count as trainable.
     """
 
-    def __init__(self, driver: PlanDriver, reconnect: Callable[[], None]) -> None:
+    def __init__(self, driver: PlanDriver, reconnect: Callable[[], None], freezing: Freezing) -> None:
+        self._freezing = freezing
         self._driver = driver
         self.module = driver.module
         self._reconnect = reconnect
@@ -26,7 +27,7 @@ class Changes:
 
     def reset(self) -> None:
         """Compare with the present module from now on."""
-        self._trainable = _trainable(self.module, self._driver.toggled)
+        self._trainable = self._freezing.trainable()
         self._hashes = self._present_hashes()
 
     def _present_hashes(self) -> list[int]:
@@ -35,14 +36,17 @@ class Changes:
     @property
     def anything_changed(self) -> bool:
         """Whether a weight or buffer has another value, or other parameters are trainable."""
-        return self.trainable_changed or self._present_hashes() != self._hashes
+        return self.trainable_changed or self.values_changed
+
+    @property
+    def values_changed(self) -> bool:
+        """Whether a weight or buffer has another value."""
+        return self._present_hashes() != self._hashes
 
     @property
     def trainable_changed(self) -> bool:
         """Whether other parameters are trainable."""
-        return (
-            _trainable(self.module, self._driver.toggled) != self._trainable or self._driver.unstepped.has_new_optimizer
-        )
+        return self._freezing.trainable() != self._trainable or self._driver.unstepped.has_new_optimizer
 
     @property
     def trained_changed(self) -> bool:
@@ -51,15 +55,6 @@ class Changes:
 
     def follow(self) -> bool:
         """Continue the plan with the parameters that are trained now, and return whether these are others. Collective."""
-        self._trainable = _trainable(self.module, self._driver.toggled)
-        with self._driver.untoggled():
+        self._trainable = self._freezing.trainable()
+        with self._freezing.as_planned():
             return self._driver.follow_trained(self._reconnect)
-
-
-def _trainable(module: nn.Module, toggled: set[int]) -> list[int]:
-    """The trainable parameters, by identity. ``named_parameters`` takes ten times as long, and this is asked before every batch."""
-    found = [id(p) for p in module._parameters.values() if p is not None and (p.requires_grad or id(p) in toggled)]
-    for child in module._modules.values():
-        if child is not None:
-            found += _trainable(child, toggled)
-    return found

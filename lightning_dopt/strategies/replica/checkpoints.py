@@ -100,6 +100,10 @@ class ReplicaCheckpoints:
             return Rhythm()
         return Rhythm(**self._restored["manual"]["rhythm"])
 
+    def restored_own_buffers(self, wanted: list[str]) -> list[str]:
+        """Return the buffers that the plan leaves to each rank. A resumed run keeps those that it began with."""
+        return wanted if self._restored is None else self._restored.get("own_buffers", [])
+
     # ------------------------------------------------------------------ while training
 
     def begin(self) -> None:
@@ -298,6 +302,8 @@ class ReplicaCheckpoints:
             "engine": engine.state_dict(),
             "unstepped": strategy.left_out,
             "trained": strategy.trained,
+            "freezing": strategy.freezing.state_dict(),
+            "own_buffers": strategy.own_buffers,
             "averages_buffers": engine.buffer_runner is not None,
             "pace": strategy.pacer.state_dict() if strategy.pacer is not None else None,
             "resume": self.resume.save_state(self._trainer),
@@ -434,6 +440,7 @@ class ReplicaCheckpoints:
         if state is not None:
             with self.strategy.with_saved_parameters(state.get("unstepped", ()), state.get("trained", ())):
                 self._load_engine(state)
+            self.strategy.freezing.load_state_dict(state.get("freezing"))
         elif schedules is not None and self.strategy.engine is not None:
             self.strategy.engine.load_schedules(schedules)
 

@@ -1,4 +1,4 @@
-"""Run a plan along the backward passes and the steps that a module with manual optimization really takes."""
+"""Run a plan along the steps that a module with manual optimization really takes."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_dopt._utils.patch import ignore
+from lightning_dopt.engine import Engine
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.optimizers import parameters_of
 from lightning_dopt.strategies.base.step_hooks import StepHooks
-from lightning_dopt.strategies.replica.manual_gradients import ManualGradients, Witness
+from lightning_dopt.strategies.replica.backward import BackwardPasses, Witness
+from lightning_dopt.strategies.replica.freezing import Freezing
 from lightning_dopt.strategies.replica.rhythm import Rhythm
 from lightning_dopt.sync.two_levels import keeps_replicas_equal
 
@@ -38,26 +40,26 @@ class _Batch:
 
 
 class ManualSteps(StepHooks):
-    """Averages gradients after ``manual_backward``, and counts steps, however the module calls its optimizers.
+    """Finds and counts steps, however the module calls its optimizers.
 
     Args:
         driver: Has the engine. A new engine needs a new object.
         rhythm: Outlasts the engine.
         count: Runs the syncs that are due after a step.
-        averages_early: ``False`` averages gradients in ``step`` only, as a resumed run of 0.5.0 does.
+        passes: Averages the gradients.
+        freezing: Is told of the weights that ``training_step`` freezes and thaws.
     """
 
     driver: PlanDriver
 
-    def __init__(self, driver: PlanDriver, rhythm: Rhythm, count: Callable[[], None], averages_early: bool) -> None:
+    def __init__(
+        self, driver: PlanDriver, rhythm: Rhythm, count: Callable[[], None], passes: BackwardPasses, freezing: Freezing
+    ) -> None:
         super().__init__(driver)
-        self.is_blocked = False
-        """Whether the module has asked for no exchange of gradients, as ``toggle_model(sync_grad=False)`` does."""
         self._rhythm = rhythm
         self._count = count
-        self._gradients: ManualGradients | None = None
-        if averages_early and driver.engine.half.can_average_early:
-            self._gradients = ManualGradients(driver, self._hooks)
+        self._passes = passes
+        self._freezing = freezing
         self._ready: set[int] = set()
         """The positions of the optimizers with gradients that are complete for their step."""
         self._awaits_closure: set[int] = set()
@@ -81,20 +83,14 @@ class ManualSteps(StepHooks):
 
     # ------------------------------------------------------------------ backward passes
 
-    def before_backward(self) -> None:
+    def before_backward(self, loss: Tensor) -> None:
         """Begin a call of ``manual_backward``."""
         self._batch.has_backward = True
         self._ready.clear()
         skipped, self._skipped = self._skipped, None
         if skipped is not None and skipped.is_unchanged:
             self._rhythm.accumulates()
-        if self._gradients is not None:
-            self._gradients.before_backward()
-
-    def after_backward(self) -> None:
-        """End that call, before any hook sees the gradients. Collective."""
-        if self._gradients is not None:
-            self._gradients.after_backward(self.is_blocked)
+        self._passes.before_backward(loss)
 
     # ------------------------------------------------------------------ steps
 
@@ -106,17 +102,14 @@ class ManualSteps(StepHooks):
         if position in self._ready:
             return
         self._ready.add(position)
-        if self._gradients is not None and self._gradients.take_mean(self.driver.group(position)):
-            self.driver.accept_mean(optimizer)
-        else:
-            self.driver.wrap(ignore, optimizer)()
+        self._passes.within_step(ignore, optimizer)()
 
     def then_sync(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
         """Return a closure after which the gradients of an optimizer are complete."""
 
         def closure_and_sync() -> Any:
             result = closure()
-            self.sync_gradients(optimizer)
+            self.driver.uncompiled(self.sync_gradients, optimizer)
             return result
 
         return closure_and_sync
@@ -144,9 +137,8 @@ class ManualSteps(StepHooks):
     def _after_update(self, optimizer: Optimizer) -> None:
         driver = self.driver
         position = driver.position(optimizer)
-        if self._gradients is not None:
-            self._gradients.stepped(driver.group(position))
-        driver.toggled.update(id(p) for p in self._frozen[position] if p.grad is not None)
+        self._passes.stepped(driver.group(position))
+        self._freezing.keep([p for p in self._frozen[position] if p.grad is not None])
         driver.writes.stepped()
         self._batch.has_stepped = True
         self._batch.epoch = driver.trainer.current_epoch
@@ -169,7 +161,7 @@ class ManualSteps(StepHooks):
 
     def end_batch(self) -> None:
         """End that call. Count it as a step if the counting optimizer rests, or if the module has left a step out."""
-        self.driver.toggled |= _frozen(self._planned) - self._frozen_before
+        self._freezing.keep([p for p in self._planned if not p.requires_grad and id(p) not in self._frozen_before])
         batch, self._batch = self._batch, _Batch()
         self._trainer_counts |= self.driver.trainer.global_step != self._global_step
         self._looks_for_updates &= not batch.has_stepped
@@ -209,12 +201,9 @@ class ManualSteps(StepHooks):
     def _count_if_skipped(self, batch: _Batch) -> None:
         """Take part in the exchange of a step that this replica has left out, and that others may have taken."""
         driver = self.driver
-        engine = driver.engine
         has_discarded = batch.has_backward and all(parameter.grad is None for parameter in self._planned)
         is_skip = self._rhythm.is_skip(has_discarded)
-        decide_alike = engine.world.size == engine.plan.within or keeps_replicas_equal(engine.plan.between_replicas())
-        # A correction needs the gradients of each step.
-        if not is_skip or decide_alike or engine.corrections:
+        if not (is_skip and counts_skipped_steps(driver.engine)):
             return
         self._skipped = Witness.among(self._planned)
         driver.writes.stepped()
@@ -226,6 +215,13 @@ class ManualSteps(StepHooks):
     def _advance_trainer(self) -> None:
         if self.driver.trainer.global_step == self._global_step:
             _private.count_manual_step(self.driver.trainer)
+
+
+def counts_skipped_steps(engine: Engine) -> bool:
+    """Return whether a replica takes part in the exchange of a step that it has left out, since others may have taken it."""
+    decide_alike = engine.world.size == engine.plan.within or keeps_replicas_equal(engine.plan.between_replicas())
+    # A correction needs the gradients of each step.
+    return not (decide_alike or engine.corrections)
 
 
 def _frozen(parameters: list[Tensor]) -> set[int]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import cached_property, partial
 from typing import Any, Literal, cast
@@ -33,12 +33,11 @@ from lightning_dopt.lightning import (
     TrainerStatus,
     _private,
     _private_logging,
-    is_overridden,
 )
 from lightning_dopt.plan import Plan, StateDtype, Sync
 from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.processes.stop_step import store_of_run
-from lightning_dopt.strategies.base import PlanDriver
+from lightning_dopt.strategies.base import PlanDriver, _private_ddp
 from lightning_dopt.strategies.base.anchor_model import check_anchors
 from lightning_dopt.strategies.base.checks import (
     check_late_steps,
@@ -60,16 +59,18 @@ from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
 from lightning_dopt.strategies.replica import settling
 from lightning_dopt.strategies.replica.agreement import Agreement
 from lightning_dopt.strategies.replica.around_callbacks import AfterCallbacks, BeforeCallbacks, remove_callbacks
+from lightning_dopt.strategies.replica.backward import BackwardPasses
 from lightning_dopt.strategies.replica.batch_norm import BatchNormGroup, within_replicas
 from lightning_dopt.strategies.replica.changes import Changes
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
 from lightning_dopt.strategies.replica.evaluation import Evaluation
-from lightning_dopt.strategies.replica.logged_values import LoggedValues
-from lightning_dopt.strategies.replica.manual import ManualSteps
+from lightning_dopt.strategies.replica.freezing import Freezing
+from lightning_dopt.strategies.replica.manual import ManualSteps, counts_skipped_steps
 from lightning_dopt.strategies.replica.options import check_ranks, check_tolerance, given_plan
 from lightning_dopt.strategies.replica.pacer import Pacer, check_module, check_pace, skipped_loss
 from lightning_dopt.strategies.replica.places import Place
-from lightning_dopt.strategies.replica.rhythm import Rhythm
+from lightning_dopt.strategies.replica.rhythm import REGULAR, Rhythm
+from lightning_dopt.strategies.replica.logged_values import LoggedValues
 from lightning_dopt.strategies.replica.time_limits import TimeLimits
 from lightning_dopt.sync.pace import LocalSteps
 
@@ -162,6 +163,10 @@ class ReplicaStrategy(Collectives):
     """The weights that require a gradient, and that the plan leaves out since nothing steps them."""
     rhythm: Rhythm | None = None
     """Under manual optimization, the history of the counting optimizer."""
+    own_buffers: Sequence[str] = ()
+    """The buffers that the module has told DDP to ignore."""
+    freezing: Freezing
+    _passes: BackwardPasses | None = None
     _manual: ManualSteps | None = None
     _batch_norm: BatchNormGroup | None = None
     _changes: Changes | None = None
@@ -352,10 +357,12 @@ class ReplicaStrategy(Collectives):
         self.rhythm = None
         if self._follows_any_step and not module.automatic_optimization:
             self.rhythm = self._checkpoints.restored_rhythm()
+        self.own_buffers = self._checkpoints.restored_own_buffers(sorted(_private_ddp.ignored(module)))
+        self.freezing = Freezing(module, may_alternate=self._follows_any_step)
+        self._begun = False
         self._connect()
         assert self.driver is not None
         assert self._changes is not None
-        self._begun = False
         if self.pace is not None:
             check_module(self.pace, module)
             self.pacer = Pacer(self.pace, self.driver.engine)
@@ -364,7 +371,7 @@ class ReplicaStrategy(Collectives):
         # This may restore the plan that the run began with, so the check comes after it.
         self._checkpoints.begin()
         if self._resumed:
-            self._connect_manual_steps(self.driver)
+            self._install_hooks(self.driver)
         self.driver.check()
 
         self._agreement = Agreement(self, self.driver, self._flags, self._changes, self._watch)
@@ -399,7 +406,7 @@ class ReplicaStrategy(Collectives):
         """Create the engine, and what depends on it, for the parameters that are trainable now."""
         module = self.lightning_module
         assert module is not None
-        self._close_manual_steps()
+        self._remove_hooks()
         if self.driver is None:
             # Leaving weights out needs ranks that can agree to take them back.
             plan = self.plan if self._on_write == "agree" and self._steps_by_backward else None
@@ -411,7 +418,7 @@ class ReplicaStrategy(Collectives):
                 on_write=self._on_write,
                 plan=plan,
             )
-            self._changes = Changes(self.driver, self._connect)
+            self._changes = Changes(self.driver, self._connect, self.freezing)
         else:
             assert self._changes is not None
             self.driver.reconnect()
@@ -429,7 +436,8 @@ class ReplicaStrategy(Collectives):
         self._has_local_steps = self.driver.idle and not measures_steps and not self.driver.index.several
         if self.pacer is not None:
             self.pacer.engine = self.engine
-        self._connect_manual_steps(self.driver)
+        self.freezing.connect(self.driver.index, has_begun=self._begun)
+        self._install_hooks(self.driver)
 
     def _fit_logging_to_plan(self) -> None:
         """Spare the steps Lightning's collectives, unless each waits for all ranks anyway."""
@@ -437,16 +445,19 @@ class ReplicaStrategy(Collectives):
             self._logged.defers = self.sync_dist == "logged" and has_own_steps(self.plan)
             self._time_limits = TimeLimits() if has_own_steps(self.plan) else None
 
-    def _connect_manual_steps(self, driver: PlanDriver) -> None:
-        self._close_manual_steps()
+    def _install_hooks(self, driver: PlanDriver) -> None:
+        self._remove_hooks()
+        averages_early = self._follows_any_step and (self.rhythm is None or driver.engine.rules.averages_early)
+        self._passes = BackwardPasses(driver, self.freezing, averages_early)
         if self.rhythm is not None:
             count = partial(self._sync_parameters, driver)
-            self._manual = ManualSteps(driver, self.rhythm, count, driver.engine.rules.averages_early)
+            self._manual = ManualSteps(driver, self.rhythm, count, self._passes, self.freezing)
 
-    def _close_manual_steps(self) -> None:
-        manual, self._manual = self._manual, None
-        if manual is not None:
-            manual.close()
+    def _remove_hooks(self) -> None:
+        for hooks in (self._manual, self._passes):
+            if hooks is not None:
+                hooks.close()
+        self._manual = self._passes = None
 
     def _is_last_step(self) -> bool:
         """Whether training has reached its planned end. ``should_stop`` does not count, since ranks may differ in it."""
@@ -462,13 +473,28 @@ class ReplicaStrategy(Collectives):
         assert self.world is not None
         average = self.buffer_policy == "average"
         return make_engine(
-            self.plan, self.lightning_module, index, self.world, average, self.offload, self._engine_class
+            self.plan,
+            self.lightning_module,
+            index,
+            self.world,
+            average,
+            self.offload,
+            self._engine_class,
+            self.own_buffers,
         )
 
     def _share_start(self, module: LightningModule) -> None:
         """Broadcast the weights that training starts from. Collective."""
+        own = _private_ddp.ignored(module)
+        if self.options_of_ddp.get("broadcast_buffers") is False:
+            own.update(dict(module.named_buffers()))
         with self._name_failed_rank("broadcast of the start"):
-            share_start(module)
+            share_start(module, own)
+
+    @property
+    @override
+    def _keeps_ignored_buffers(self) -> bool:
+        return not self._joins_hosted_runs
 
     @override
     def on_train_start(self) -> None:
@@ -491,12 +517,15 @@ class ReplicaStrategy(Collectives):
         assert self._changes is not None
         self._begun = True
         self.driver.unstepped.remember()
-        if not self._on_any_rank(self._changes.anything_changed):
+        # Without the interruption, these ranks would follow frozen layers at their next agreement.
+        can_wait = self._resumed and self.in_step and self._follows_any_step and not self._shares_gradients
+        if not self._on_any_rank(self._changes.values_changed if can_wait else self._changes.anything_changed):
             return
         if not self._resumed:
             # A new run has no state to lose, so it simply starts from the changed module.
             self._share_start(self.driver.module)
             self.driver.watch_again()
+            self.freezing.begin_again()
             self._connect()
         elif not self._changes.follow():
             self.driver.writes.restart()
@@ -539,7 +568,7 @@ class ReplicaStrategy(Collectives):
         elif changes.trainable_changed:
             changes.follow()
         if driver.has_other_optimizers:
-            with driver.untoggled():
+            with self.freezing.as_planned():
                 driver.follow_optimizers(self._connect)
         driver.check()
 
@@ -572,24 +601,27 @@ class ReplicaStrategy(Collectives):
         self._manual.begin_batch()
         output = super().training_step(*args, **kwargs)
         self._manual.end_batch()
+        # Lightning also resets this switch of DDP after each batch.
+        vars(self.driver.module).pop("require_backward_grad_sync", None)
         self._user_collectives.after_trainer_step(self.driver.module)
         return output
 
     @override
     def pre_backward(self, closure_loss: torch.Tensor) -> None:
-        """Look for collectives and unused parameters, or under manual optimization at the module's gradients."""
+        """Prepare the exchange of gradients. A backward pass that does not come through here stays local, as under DDP."""
+        if self.driver is None or self._passes is None:
+            return
         if self._manual is not None:
-            self._manual.before_backward()
-        elif self.driver is not None:
+            self.driver.uncompiled(self._manual.before_backward, closure_loss)
+        else:
             self._user_collectives.after_forward(self.driver.module)
-            if not is_overridden("backward", self.lightning_module):
-                self.driver.before_backward(closure_loss)
+            self._passes.before_backward(closure_loss)
 
     @override
     @contextmanager
     def block_backward_sync(self) -> Iterator[None]:
-        """Within the block, ``manual_backward`` leaves each rank its own gradients, as under DDP."""
-        with nullcontext() if self._manual is None else patched(self._manual, is_blocked=True):
+        """Within the block, a backward pass leaves each rank its own gradients, as under DDP."""
+        with patched(self.lightning_module, require_backward_grad_sync=False):
             yield
 
     @override
@@ -618,7 +650,9 @@ class ReplicaStrategy(Collectives):
             driver.writes.compare()
             self._sync_parameters(driver)
             return None
-        out = super().optimizer_step(optimizer, driver.wrap(closure, optimizer), model, **kwargs)
+        assert self._passes is not None
+        closure = partial(driver.uncompiled, self._passes.within_step(closure, optimizer))
+        out = super().optimizer_step(optimizer, closure, model, **kwargs)
         driver.writes.stepped()
         if driver.is_clock(optimizer):
             self._user_collectives.after_trainer_step(driver.module, optimizer)
@@ -629,7 +663,7 @@ class ReplicaStrategy(Collectives):
         self, driver: PlanDriver, optimizer: Optimizer, closure: Callable[[], Any], model: Any, options: dict[str, Any]
     ) -> Any:
         """Take a step between two rounds, which is only counted."""
-        closure = driver.writes.before_update(closure)
+        closure = partial(driver.uncompiled, driver.writes.before_update(closure))
         self._in_local_step = True
         try:
             out = self.precision_plugin.optimizer_step(optimizer, model=model, closure=closure, **options)
@@ -655,11 +689,21 @@ class ReplicaStrategy(Collectives):
             self.pacer.resume()
 
     def after_backward(self) -> None:
-        """Synchronize gradients before any hook sees them, if an optimizer steps next or the module has called the pass."""
-        if self._manual is not None:
-            self._manual.after_backward()
-        elif self.driver is not None:
-            self.driver.after_backward()
+        """Synchronize gradients before any hook sees them."""
+        if self.driver is not None and self._passes is not None:
+            self.driver.uncompiled(self._passes.after_backward)
+
+    def count_skipped_step(self) -> None:
+        """After a batch, count a step that the module's ``optimizer_step`` has left out, if it usually takes each."""
+        driver = self.driver
+        assert driver is not None
+        assert self._passes is not None
+        # A checkpoint may follow before Lightning clears the gradients.
+        self._passes.discard(0)
+        has_skipped = REGULAR <= driver.engine.step == self._trainer.global_step - 1
+        if has_skipped and self._follows_any_step and counts_skipped_steps(driver.engine):
+            driver.writes.stepped()
+            self._sync_parameters(driver)
 
     @override
     def _on_collective(self) -> None:
@@ -871,7 +915,7 @@ class ReplicaStrategy(Collectives):
         if self.fitting and self._trainer.state.status == TrainerStatus.RUNNING:
             self.end_training()
         self._end_watch()
-        self._close_manual_steps()
+        self._remove_hooks()
         batch_norm, self._batch_norm = self._batch_norm, None
         if batch_norm is not None:
             batch_norm.close()

@@ -7,6 +7,7 @@ The device "far" keeps its tensors in host memory and computes with the CPU's ke
 * backward runs in a thread of the device; checkpoints are loaded to the host;
 * its streams are queues: :func:`launch` returns at once, and a blocking copy waits for the earlier work of its thread's stream;
 * its functions take only the arguments that those of the installed ``torch.cuda`` take;
+* matrix products and convolutions refuse a weight at an address that is no multiple of 16 bytes;
 * a reduction into another type takes the memory of a converted copy of its input;
 * its default backend has the rules of NCCL, see ``nccl.py``, and its streams, see ``nccl_streams.py``.
 

@@ -240,6 +240,14 @@ size_t converted_bytes(const c10::FunctionSchema& schema, const c10::IValue* val
   return type == input.scalar_type() || widens_in_kernel ? 0 : input.numel() * c10::elementSize(type);
 }
 
+// Some CUDA kernels refuse other addresses than multiples of 16 bytes (GroupedMMUtils.h). Here all products do so for weights.
+void check_address(const Tensor& t) {
+  if (!t.defined() || !t.numel()) return;
+  const at::TensorBase& whole = t.is_view() ? t._base() : t;
+  bool is_weight = whole.requires_grad() && whole.is_leaf();
+  TORCH_CHECK(!is_weight || whole.storage_offset() * whole.itemsize() % 16 == 0, "expected a weight to be aligned to 16 bytes");
+}
+
 void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   const auto& name = op.schema().name();
   const auto& arguments = op.schema().arguments();
@@ -256,6 +264,7 @@ void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     if (value.isTensor()) found.push_back(value.toTensor());
     if (value.isTensorList() && name.rfind("aten::_foreach_copy", 0)) found = value.toTensorVector();
     for (auto& t : found) {
+      if (name.ends_with("mm")) check_address(t);
       bool written = arguments[k].alias_info() && arguments[k].alias_info()->isWrite();
       TORCH_CHECK(!t.defined() || !t.is_cpu() || (!t.dim() && !written),
                   "Expected all tensors to be on the same device, but found far:0 and cpu: ", name, ", argument ", arguments[k].name());
@@ -271,6 +280,7 @@ void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
 }
 Tensor conv(const Tensor& x, const Tensor& w, const optional<Tensor>& b, IntArrayRef stride, IntArrayRef padding, IntArrayRef dilation,
             bool transposed, IntArrayRef more, int64_t groups) {
+  check_address(w);
   Inside within;
   return at::convolution(host(x), host(w), b ? optional<Tensor>(host(*b)) : b, stride, padding, dilation, transposed, more, groups).to(ONLY);
 }

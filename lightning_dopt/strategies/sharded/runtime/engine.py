@@ -16,7 +16,7 @@ from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.equal import KnownMeans, digests
 from lightning_dopt.engine.inner import Shards
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.flat.slots import FlatTensors
+from lightning_dopt.flat.slots import FlatTensors, Handover
 from lightning_dopt.outer import roles_of
 from lightning_dopt.plan import Plan
 
@@ -138,6 +138,8 @@ class ShardEngine(Engine):
             _private.share_gradient_hooks(self.whole[name], self.parameters[name])  # those registered since the start
             gradient = self.whole[name].grad
             self.parameters[name].grad = None if gradient is None else gradient.to_local()
+        # The results are copied into the sharded gradients below.
+        self.half.hand_over(Handover.VIEWS)
         yield from super().on_gradients(scale, group)
         for name in names:
             parameter, result = self.whole[name], self.parameters[name].grad

@@ -1,0 +1,68 @@
+"""Stands in for DDP's wrapper, which scripts reach as ``trainer.model``, and which reads private attributes of a module."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from lightning_dopt._utils.patch import ignore, patch
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.lightning import rank_zero_warn
+
+_IGNORED = "_ddp_params_and_buffers_to_ignore"
+_ADVICE = {
+    # A module that were its own `module` would hang the code that unwraps models in a loop.
+    "module": "use trainer.lightning_module",
+    "process_group": "use torch.distributed.group.WORLD",
+    "register_comm_hook": "compress with a codec, as in CompressedDDPStrategy(codec='fp16')",
+    "join": "give all ranks the same number of batches",
+    "reducer": "manual_backward averages the gradients",
+}
+
+
+def offer_methods(module: nn.Module) -> Callable[[], None]:
+    """Give a module what it can have of the wrapper. Return a function that takes it away again."""
+    offered = {"no_sync": _no_sync, "require_backward_grad_sync": True, "_set_static_graph": ignore}
+    # Attributes of the class get into no copy or pickle of the module.
+    return patch(type(module), **{name: value for name, value in offered.items() if not hasattr(module, name)})
+
+
+def _no_sync(module: Any) -> AbstractContextManager[None]:
+    return module.trainer.strategy.block_backward_sync()
+
+
+def explain(error: BaseException, module: nn.Module | None) -> None:
+    """Add advice to the error of a script that has asked the module for another part of the wrapper."""
+    if not isinstance(error, AttributeError) or error.obj is not module or error.name is None:
+        return
+    if error.name in _ADVICE or error.name in vars(DistributedDataParallel):
+        advice = _ADVICE.get(error.name, "remove its use")
+        error.args = (f"{error}: trainer.model is the module itself, without DDP's wrapper; {advice}",)
+
+
+def ignored(module: nn.Module) -> set[str]:
+    """Return the names of the tensors that DDP would leave to each rank."""
+    return set(getattr(module, _IGNORED, ()))
+
+
+def check_module(module: nn.Module, keeps_buffers: bool, shares_gradients: bool) -> None:
+    """Refuse requests to the wrapper that a strategy cannot follow, and warn of those that may not matter."""
+    names = ignored(module)
+    for name, parameter in module.named_parameters():
+        if name in names and parameter.requires_grad:
+            raise RefusalError(
+                f"{_IGNORED}: {name!r} is trained, and all ranks end with one model; remove or freeze it"
+            )
+        if shares_gradients and hasattr(parameter, "_in_backward_optimizers"):
+            raise RefusalError(
+                f"{name!r} is updated within backward, before its gradient is averaged; step it afterwards"
+            )
+    shared = sorted(names.intersection(dict(module.named_buffers())))
+    if shared and not keeps_buffers:
+        rank_zero_warn(
+            f"{_IGNORED}: has no effect under this strategy, so ranks may share their values of {shared[0]!r}"
+        )

@@ -1,0 +1,120 @@
+"""Decides which weights a plan has while the user's code freezes and thaws them.
+
+A frozen weight is **dropped** from the plan, so that it stays still and costs no bytes. Once a backward pass trains a dropped
+weight again, the module **alternates**: all dropped weights return, and none is dropped any more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from torch import Tensor, nn
+
+from lightning_dopt._utils.names import plain_name
+from lightning_dopt.strategies.base.optimizers import OptimizerIndex, parameters_of
+
+
+class Freezing:
+    """The history of ``requires_grad`` in one run. It outlasts the engines.
+
+    Args:
+        module: Has the weights.
+        may_alternate: With ``False``, the plan follows each change.
+    """
+
+    def __init__(self, module: nn.Module, may_alternate: bool) -> None:
+        self._module = module
+        self._may_alternate = may_alternate
+        self._alternates = False
+        self._decided: dict[Tensor, bool] = {}
+        """The weights that are in the plan, or out of it, whatever their ``requires_grad`` says."""
+        self._planned: list[Tensor] = []
+        self._outside: list[Tensor] = []
+        """The frozen weights that may be thawed and stepped before the plan has them."""
+        self._thawed: set[Tensor] = set()
+        self._strays: set[Tensor] = set()
+
+    def connect(self, index: OptimizerIndex, has_begun: bool) -> None:
+        """Note the weights of a new engine, within :meth:`as_planned`."""
+        self._strays = {p for p in self._planned if has_begun and not p.requires_grad}
+        if self._may_alternate:
+            self._decided |= dict.fromkeys(self._strays, False)
+        self._planned = list(index.trainable.values())
+        if self._alternates:
+            self.keep(self._planned)
+        known = {p for optimizer in index.optimizers for p in parameters_of(optimizer)}.union(self._decided)
+        self._outside = [p for p in self._module.parameters() if p in known and not p.requires_grad]
+        self._thawed = set()
+
+    def begin_again(self) -> None:
+        """Before the first step, forget the weights of the plan: none of them has been trained."""
+        self._planned = []
+
+    def keep(self, weights: list[Tensor]) -> None:
+        """Let weights count as trainable from now on."""
+        self._decided |= dict.fromkeys(weights, True)
+
+    def look(self) -> None:
+        """Find the weights that are being trained outside of the plan."""
+        for weight in self._outside:
+            if weight.requires_grad:
+                self._thawed.add(weight)
+                self._strays.add(weight)
+                if self._decided.get(weight) is False:
+                    self._alternates = True
+                    self.keep([*self._decided, *self._planned])
+
+    def take_strays(self) -> list[Tensor]:
+        """Return the weights that may have gradients which the plan does not average: just thawed ones, and just dropped ones."""
+        strays, self._strays = self._strays, set()
+        return [p for p in self._outside if p in strays] if strays else []
+
+    def trainable(self) -> list[int]:
+        """Return the identities of the weights that count as trainable."""
+        weights = _parameters(self._module)
+        if self._decided or self._thawed:
+            return [id(p) for p in weights if self._counts(p)]
+        return [id(p) for p in weights if p.requires_grad]
+
+    def _counts(self, weight: Tensor) -> bool:
+        return self._decided.get(weight, weight.requires_grad or weight in self._thawed)
+
+    @contextmanager
+    def as_planned(self) -> Iterator[None]:
+        """Within the block, exactly these weights require a gradient."""
+        with ExitStack() as stack:
+            for weight in {*self._decided, *self._thawed}:
+                stack.callback(weight.requires_grad_, weight.requires_grad)
+                weight.requires_grad_(self._counts(weight))
+            yield
+
+    def state_dict(self) -> dict[str, Any] | None:
+        """Return the history as plain data."""
+        if not self._may_alternate:
+            return None
+        decided = {
+            plain_name(name): self._decided[p] for name, p in self._module.named_parameters() if p in self._decided
+        }
+        return {"alternates": self._alternates, "decided": decided}
+
+    def load_state_dict(self, state: dict[str, Any] | None) -> None:
+        """Continue a history. A run of 0.6.0 or earlier has none, and keeps following each change."""
+        self._may_alternate = state is not None
+        if state is not None:
+            weights = {plain_name(name): p for name, p in self._module.named_parameters()}
+            self._alternates = state["alternates"]
+            self._decided = {weights[name]: counts for name, counts in state["decided"].items() if name in weights}
+            self._outside = list(
+                dict.fromkeys([*self._outside, *(p for p, counts in self._decided.items() if not counts)])
+            )
+
+
+def _parameters(module: nn.Module) -> list[Tensor]:
+    """``module.parameters()`` takes ten times as long, and this is asked before every batch."""
+    found: list[Tensor] = [p for p in module._parameters.values() if p is not None]
+    for child in module._modules.values():
+        if child is not None:
+            found += _parameters(child)
+    return found

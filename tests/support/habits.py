@@ -1,0 +1,429 @@
+"""A module that combines the habits of public training steps, as a seed draws them."""
+
+import copy
+import random
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import torch
+from lightning.pytorch import LightningModule
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.optim import lr_scheduler
+from torch.utils.checkpoint import checkpoint
+
+AXES = {
+    "layout": (0.55, "2x1 2x2 2x2 3x1"),
+    "method": (0.25, "compressed_ddp gossip gossip slow_link slow_link slow_link pooled powersgd gossip_int8"),
+    "buckets": (0.8, "several one"),
+    "views": (0.85, "no yes"),
+    "sizes": (0.6, "even odd"),
+    "front": (0.4, "linear table padded tied sparse channels_last gru"),
+    "norm": (0.5, "none layer batch batch spectral"),
+    "dropout": (0.6, "no yes"),
+    "branch": (0.65, "none unused by_step by_rank"),
+    "recompute": (0.65, "none plain reentrant reentrant"),
+    "loss": (0.55, "plain penalty two_views two_views attack_by_grad attack_by_backward"),
+    "buffer": (0.6, "none average center late teacher"),
+    "freeze": (0.6, "none always from_epoch until_epoch until_step in_turn in_turn_by_hook"),
+    "loop": (0.5, "automatic manual raw closure two_optimizers toggled actor_critic two_steps"),
+    "passes": (0.35, "one two retained kept inputs clipped_between sharpness"),
+    "block": (0.4, "none toggle_model no_sync switch"),
+    "override": (0.65, "none closure_first skips own_backward"),
+    "hook": (0.45, "none in_place assigned by_data dropped previous filtered cleared on_tensor"),
+    "when": (0.5, "before_step after_backward"),
+    "zero": (0.8, "none zeros"),
+    "optimizer": (0.35, "adamw sgd fused foreach tensor_lr groups rmsprop"),
+    "schedule": (0.5, "none one_cycle by_epoch by_hand"),
+    "precision": (0.6, "32-true 16-mixed 16-mixed bf16-mixed bf16-true 64-true"),
+    "accumulate": (0.55, "1 2 3"),
+    "clip": (0.65, "none norm norm value"),
+    "validation": (0.5, "none epoch within sanity"),
+}
+"""For each axis, the chance of its first choice, which is the plainest, and all choices."""
+PLAIN = {axis: choices.split()[0] for axis, (_, choices) in AXES.items()}
+BATCHES = 5
+EPOCHS = 2
+CLASSES = 10
+
+
+def draw(seed):
+    """Each axis has random numbers of its own, so a new axis leaves the other choices of a seed as they are."""
+    chosen = {}
+    for axis, (chance, choices) in AXES.items():
+        numbers = random.Random(f"{seed} {axis}")
+        if numbers.random() >= chance:
+            chosen[axis] = numbers.choice(choices.split()[1:])
+    habits = Habits(**chosen)
+    habits.make_possible()
+    return habits
+
+
+class Habits(SimpleNamespace):
+    """One choice on each axis."""
+
+    def __init__(self, **chosen):
+        super().__init__(**PLAIN | chosen)
+
+    def __str__(self):
+        return " ".join(f"{axis}={choice}" for axis, choice in vars(self).items() if choice != PLAIN[axis])
+
+    @property
+    def has_unused(self):
+        return self.branch != "none" or self.freeze not in ("none", "always") or self.loop == "toggled"
+
+    @property
+    def needs_static_graph(self):
+        return self.recompute == "reentrant" and self.loss == "two_views"
+
+    def _reset(self, *axes):
+        vars(self).update({axis: PLAIN[axis] for axis in axes})
+
+    def make_possible(self):
+        """Take back choices that DDP cannot run, or that Lightning cannot resume, together."""
+        if self.loop == "automatic":
+            self._reset("passes", "block")
+        else:
+            self._reset("override")
+        if self.front == "sparse":
+            self._reset("clip", "hook", "precision", "freeze", "passes", "override", "views")
+            self.optimizer = "sgd"
+        if self.loop in ("toggled", "actor_critic", "two_steps") or self.passes in (
+            "kept",
+            "sharpness",
+            "clipped_between",
+        ):
+            self._reset("accumulate")
+        if self.loop == "toggled":
+            self._reset("freeze")
+        if self.accumulate == "1" or (self.block == "toggle_model" and self.loop not in ("manual", "closure")):
+            self._reset("block")
+        if self.accumulate != "1":
+            self._reset("when")
+        if self.precision == "16-mixed":
+            self._fit_loss_scale()
+        is_static = self.loop == "automatic" and self.accumulate == "1"
+        may_reenter = self.loss == "plain" or (self.loss == "two_views" and is_static)
+        if self.recompute == "reentrant" and (self.has_unused or self.passes == "inputs" or not may_reenter):
+            self.recompute = "plain"
+        if self.norm == "spectral":
+            self._reset("recompute")
+        keeps_gradients = self.passes == "kept" or self.hook in ("previous", "filtered")
+        # No checkpoint of Lightning says which gradients are zero, and which are absent.
+        if self.has_unused or keeps_gradients:
+            self._reset("zero")
+        if keeps_gradients:
+            self._reset("views")
+        if self.hook in ("previous", "filtered"):
+            self._reset("when")
+
+    def _fit_loss_scale(self):
+        """A scaler needs Lightning's wrapper, and the gradients that have overflowed."""
+        self._reset("override", "when")
+        if self.loop == "raw":
+            self.loop = "manual"
+        if self.optimizer == "fused":
+            self._reset("clip")
+        if self.passes in ("sharpness", "clipped_between"):
+            self._reset("passes")
+        if self.hook in ("previous", "filtered", "cleared"):
+            self._reset("hook")
+
+
+class Block(nn.Module):
+    def __init__(self, habits, width, dropout):
+        super().__init__()
+        self.norm = {"layer": nn.LayerNorm, "batch": nn.BatchNorm1d}.get(habits.norm, nn.Identity)(width)
+        self.up = nn.Linear(width, width + 16)
+        self.down = nn.Linear(width + 16, width)
+        self.drop = nn.Dropout(dropout)
+
+    def forward(self, x):
+        return x + self.drop(self.down(self.up(self.norm(x)).tanh()))
+
+
+class Network(LightningModule):
+    """The layers and the losses."""
+
+    def __init__(self, habits, dropout):
+        super().__init__()
+        self.habits = habits
+        width = 16 if habits.sizes == "even" else 15
+        self.front = self._make_front(width)
+        self.blocks = nn.ModuleList(Block(habits, width, dropout) for _ in range(2))
+        self.side = nn.Linear(width, width) if habits.branch != "none" else None
+        self.head = nn.Linear(width, CLASSES)
+        if habits.buffer == "teacher":
+            self.teacher = copy.deepcopy(self.head).requires_grad_(False)
+        elif habits.buffer != "none":
+            self.register_buffer("kept", self.head.weight.detach().clone() * (habits.buffer == "average"))
+        if habits.front == "tied":
+            self.head.weight = self.front.weight
+        elif habits.norm == "spectral":
+            nn.utils.parametrizations.spectral_norm(self.head)
+        self.blocks[0].requires_grad_(habits.freeze != "always")
+
+    def _make_front(self, width):
+        kind = self.habits.front
+        if kind == "linear":
+            return nn.Linear(16, width)
+        if kind == "channels_last":
+            return nn.Conv2d(4, width, 2).to(memory_format=torch.channels_last)
+        if kind == "gru":
+            return nn.GRU(8, width, batch_first=True)
+        table = nn.Embedding(CLASSES, width, 0 if kind == "padded" else None, sparse=kind == "sparse")
+        table.weight.data.mul_(0.3)
+        return table
+
+    def embed(self, x):
+        kind = self.habits.front
+        if kind == "linear":
+            return self.front(x)
+        if kind == "channels_last":
+            return self.front(x.view(-1, 4, 2, 2)).flatten(1)
+        if kind == "gru":
+            with torch.autocast("cpu", enabled=False):
+                return self.front(x.view(-1, 2, 8))[0][:, -1]
+        return self.front(x[:, :4].argmax(1) + 4 * (x[:, 4] > 1))
+
+    def score(self, hidden, labels, index):
+        habits = self.habits
+        assert not any(weight.data_ptr() % 16 for weight in self.parameters()), "a weight has lost its alignment"
+        for block in self.blocks:
+            if habits.recompute != "none" and self.training:
+                hidden = checkpoint(block, hidden, use_reentrant=habits.recompute == "reentrant")
+            else:
+                hidden = block(hidden)
+        if {"by_step": index % 2, "by_rank": (index + self.global_rank) % 3 == 0}.get(habits.branch):
+            hidden = hidden + self.side(hidden)
+        scores = self.head(hidden)
+        if habits.buffer == "teacher":
+            scores = scores + 0.1 * self.teacher(hidden)
+        elif habits.buffer != "none":
+            scores = scores + 0.1 * hidden @ self.kept.clone().T
+        self.features = hidden.detach().mean(0)
+        return cross_entropy(scores.float(), labels)
+
+    def loss(self, batch, index, factor=1.0):
+        x, labels = batch
+        kind = self.habits.loss
+        hidden = factor * self.embed(x)
+        if kind.startswith("attack"):
+            shift = torch.zeros_like(hidden, requires_grad=True)
+            attacked = self.score(hidden.detach() + shift, labels, index)
+            if kind == "attack_by_backward" and self.automatic_optimization:
+                attacked.backward()
+            else:
+                (shift.grad,) = torch.autograd.grad(attacked, shift)
+            hidden = hidden + 0.5 * shift.grad
+        loss = self.score(hidden, labels, index)
+        if kind == "penalty" and hidden.requires_grad:
+            loss = loss + torch.autograd.grad(loss, hidden, create_graph=True)[0].float().square().sum()
+        if kind == "two_views":
+            loss = (loss + self.score(0.9 * hidden, labels, index)) / 2
+        has_spikes = self.habits.precision == "16-mixed" or self.habits.override == "skips"
+        return loss * 1e6 if has_spikes and (index, self.global_rank) == (BATCHES - 1, 1) else loss
+
+    def validation_step(self, batch, index):
+        self.log("val_loss", self.score(self.embed(batch[0]), batch[1], 0), sync_dist=True)
+
+    @torch.no_grad()
+    def on_train_batch_end(self, *_):
+        kind = self.habits.buffer
+        if kind in ("average", "teacher"):
+            weight = next(p for p in self.head.parameters() if p.dim() == 2)
+            (self.kept if kind == "average" else self.teacher.weight).lerp_(weight, 0.2)
+        elif kind == "center" or (kind == "late" and self.current_epoch):
+            self.kept[0].lerp_(self.all_gather(self.features.float()).mean(0).to(self.kept), 0.2)
+
+
+class Automatic(Network):
+    """The optimizers, and the hooks that freeze layers and change gradients."""
+
+    def configure_optimizers(self):
+        weights = [p for p in self.parameters() if p.requires_grad]
+        parts = [weights]
+        if self.habits.loop in ("two_optimizers", "toggled", "actor_critic"):
+            parts = [weights[: len(weights) // 2], weights[len(weights) // 2 :]]
+        if self.habits.hook == "on_tensor":
+            self.head.bias.register_hook(lambda gradient: 0.5 * gradient)
+        optimizers = [self._optimizer(part) for part in parts]
+        if self.habits.schedule == "one_cycle":
+            made = [lr_scheduler.OneCycleLR(each, 0.004, total_steps=BATCHES * EPOCHS + 1) for each in optimizers]
+            return optimizers, [{"scheduler": each, "interval": "step"} for each in made]
+        return optimizers, [
+            lr_scheduler.StepLR(each, 1, 0.7) for each in optimizers if self.habits.schedule == "by_epoch"
+        ]
+
+    def _optimizer(self, weights):
+        kind = self.habits.optimizer
+        if kind == "sgd":
+            return torch.optim.SGD(weights, 0.02, momentum=0.8)
+        if kind == "rmsprop":
+            return torch.optim.RMSprop(weights, 0.0005, eps=1e-3)
+        if kind == "groups":
+            vectors = {"params": [p for p in weights if p.dim() < 2], "weight_decay": 0.0}
+            weights = [{"params": [p for p in weights if p.dim() > 1]}, vectors]
+        lr = torch.tensor(0.002) if kind == "tensor_lr" else 0.002
+        # A large epsilon keeps Adam from magnifying the rounding of gradients that are nearly zero.
+        return torch.optim.AdamW(weights, lr, eps=1e-3, **{kind: True} if kind in ("fused", "foreach") else {})
+
+    def on_train_epoch_start(self):
+        self.earlier = {}
+        if self.habits.freeze in ("from_epoch", "until_epoch"):
+            self.blocks[0].requires_grad_((self.current_epoch > 0) == (self.habits.freeze == "until_epoch"))
+
+    def on_train_batch_start(self, batch, index):
+        if self.habits.freeze == "in_turn_by_hook":
+            self.blocks[0].requires_grad_(index % 2 == 0)
+
+    def training_step(self, batch, index):
+        done = BATCHES * self.current_epoch + index
+        if self.habits.freeze == "until_step":
+            self.blocks[0].requires_grad_(done >= 3)
+        elif self.habits.freeze == "in_turn":
+            self.blocks[0].requires_grad_(done % 2 == 1)
+        if self.habits.schedule == "by_hand":
+            for optimizer in self.trainer.optimizers:
+                for group in optimizer.param_groups:
+                    group["lr"] = 0.003 * min(1, done / 4)
+        self.index = index
+        return self.train_on(batch, index)
+
+    def train_on(self, batch, index):
+        return self.loss(batch, index)
+
+    def optimizer_zero_grad(self, epoch, index, optimizer):
+        optimizer.zero_grad(set_to_none=self.habits.zero == "none")
+
+    def on_after_backward(self):
+        if self.habits.when == "after_backward":
+            self._change_gradients(self.parameters())
+
+    def on_before_optimizer_step(self, optimizer):
+        weights = [p for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
+        if weights and not self.automatic_optimization and self.habits.clip != "none":
+            (nn.utils.clip_grad_norm_ if self.habits.clip == "norm" else nn.utils.clip_grad_value_)(weights, 0.2)
+        if self.habits.when == "before_step":
+            self._change_gradients(weights)
+
+    def _change_gradients(self, weights):
+        kind = self.habits.hook
+        for p in weights:
+            if p.grad is None:
+                continue
+            if kind == "in_place":
+                p.grad.mul_(0.5)
+            elif kind == "assigned":
+                p.grad = p.grad * 0.5
+            elif kind == "by_data":
+                p.grad.data = p.grad.data * 0.5
+            elif kind == "previous":
+                p.grad, self.earlier[p] = 2 * p.grad - self.earlier.get(p, 0), p.grad
+            elif kind == "filtered":
+                p.grad = self.earlier[p] = p.grad + 0.5 * self.earlier.get(p, 0)
+            elif kind == "cleared" and self.index == 2:
+                p.grad.zero_()
+            elif kind == "dropped" and self.current_epoch == 0 and p is self.head.bias:
+                p.grad = None
+
+
+class ClosureFirst(Automatic):
+    def optimizer_step(self, epoch, index, optimizer, closure):
+        closure()
+        if nn.utils.clip_grad_norm_(self.parameters(), 0.5) < 1000:
+            optimizer.step()
+
+
+class OwnBackward(Automatic):
+    def backward(self, loss):
+        (0.5 * loss).backward(retain_graph=True)
+
+
+class Manual(Automatic):
+    def __init__(self, habits, dropout):
+        super().__init__(habits, dropout)
+        self.automatic_optimization = False
+
+    def train_on(self, batch, index):
+        habits = self.habits
+        optimizers = self.optimizers(use_pl_optimizer=habits.loop != "raw")
+        optimizers = optimizers if isinstance(optimizers, list) else [optimizers]
+        is_last = index + 1 == BATCHES
+        if (index + 1) % int(habits.accumulate) and not is_last:
+            with self._blocked(optimizers[0]):
+                self._passes(batch, index)
+            return
+        self._steps(optimizers, lambda: self._passes(batch, index))
+        if habits.schedule == "one_cycle" or is_last:
+            for config in self.trainer.lr_scheduler_configs:
+                config.scheduler.step()
+
+    def _blocked(self, optimizer):
+        if self.habits.block == "toggle_model":
+            return optimizer.toggle_model(sync_grad=False)
+        if self.habits.block == "no_sync":
+            return self.trainer.model.no_sync()
+        if self.habits.block == "switch":
+            self.trainer.model.require_backward_grad_sync = False
+        return nullcontext()
+
+    def _steps(self, optimizers, passes):
+        kind = self.habits.loop
+        if kind == "toggled":
+            for optimizer in optimizers:
+                self.toggle_optimizer(optimizer)
+                passes()
+                self._update(optimizer)
+                self.untoggle_optimizer(optimizer)
+        elif kind in ("actor_critic", "two_steps"):
+            for optimizer in (optimizers[0], optimizers[-1]):
+                optimizer.zero_grad()
+                passes()
+                optimizer.step()
+        elif kind == "closure":
+            self._update(optimizers[0], closure=passes)
+        else:
+            passes()
+            for optimizer in optimizers:
+                self._update(optimizer)
+
+    def _update(self, optimizer, **options):
+        if self.habits.loop == "raw":
+            self.on_before_optimizer_step(optimizer)
+        optimizer.step(**options)
+        optimizer.zero_grad(set_to_none=self.habits.zero == "none")
+
+    def _passes(self, batch, index):
+        kind = self.habits.passes
+        loss = self.loss(batch, index)
+        inputs = [p for p in self.parameters() if p.requires_grad] if kind == "inputs" else None
+        self.manual_backward(loss, retain_graph=kind == "retained", inputs=inputs)
+        first = {p: p.grad for p in self.parameters() if p.grad is not None}
+        if kind == "retained":
+            self.manual_backward(0.5 * loss)
+        elif kind in ("two", "clipped_between"):
+            if kind == "clipped_between":
+                nn.utils.clip_grad_value_(list(first), 0.05)
+            self.manual_backward(self.loss(batch, index, 0.5))
+        elif kind == "kept":
+            self.zero_grad()
+            self.manual_backward(0.1 * self.loss(batch, index, 0.5))
+            for p, gradient in first.items():
+                p.grad = gradient if p.grad is None else gradient + p.grad
+        elif kind == "sharpness":
+            before = {p: p.data.clone() for p in first}
+            for p, gradient in first.items():
+                p.data.add_(gradient, alpha=0.05)
+            self.zero_grad()
+            self.manual_backward(self.loss(batch, index))
+            for p, value in before.items():
+                p.data = value
+
+
+def module_with(habits, dropout=0.0):
+    torch.manual_seed(0)
+    kinds = {"none": Automatic, "closure_first": ClosureFirst, "skips": ClosureFirst, "own_backward": OwnBackward}
+    module = (kinds[habits.override] if habits.loop == "automatic" else Manual)(habits, dropout)
+    # Lightning would load a checkpoint into float32 first.
+    return module.double() if habits.precision == "64-true" else module

@@ -1,0 +1,163 @@
+"""Drawn modules. With a lossless codec they reach DDP's weights, and under a drawn method they resume bit for bit."""
+
+import tempfile
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from unittest import mock
+
+import torch
+from lightning.pytorch.plugins import MixedPrecision
+from lightning.pytorch.strategies import DDPStrategy
+
+import lightning_dopt as dopt
+from lightning_dopt.engine import build
+from lightning_dopt.flat.slots import buckets
+from tests.support.habits import BATCHES, CLASSES, EPOCHS, Habits, draw, module_with
+from tests.support.nodes import LastWeights, place
+from tests.support.trainer_tools import flat, on_ranks, trainer
+from tests.sweeps.harness import CRASHES, WORKS, WRONG
+
+SEEDS = 200
+METHODS = {
+    "lossless": lambda **options: dopt.CompressedDDPStrategy(dopt.compress.Identity(), **options),
+    "compressed_ddp": dopt.CompressedDDPStrategy,
+    "powersgd": lambda **options: dopt.CompressedDDPStrategy(dopt.compress.LowRank(2), **options),
+    "gossip": dopt.GossipStrategy,
+    "gossip_int8": lambda **options: dopt.GossipStrategy(codec="int8", **options),
+    "slow_link": lambda **options: dopt.SlowLinkStrategy(4, **options),
+    "pooled": lambda **options: dopt.PooledStrategy(4, lr=0.002, **options),
+}
+TOLERANCES = {"bf16-true": 0.15, "bf16-mixed": 0.05, "16-mixed": 0.01, "32-true": 1e-3, "64-true": 1e-3}
+"""The distance from DDP's weights that rounding explains, as a share of the way that these have moved."""
+VALIDATIONS = {
+    "none": {"limit_val_batches": 0},
+    "epoch": {},
+    "within": {"val_check_interval": 3},
+    "sanity": {"num_sanity_val_steps": 1},
+}
+
+
+@dataclass
+class Draw:
+    habits: Habits
+    methods: tuple = ("lossless", "resumed")
+
+
+def cases():
+    return {f"seed{seed}": Draw(draw(seed)) for seed in range(SEEDS)}
+
+
+class Watcher(LastWeights):
+    """Also has the first weights, and saves after the first epoch."""
+
+    def __init__(self, path):
+        self.path = path
+
+    def on_train_start(self, trainer, module):
+        self.first = flat(module, buffers=False)
+
+    def on_train_batch_end(self, trainer, module, outputs, batch, index):
+        if index + 1 == BATCHES:
+            self.weights = flat(module, buffers=False)
+
+    def on_train_epoch_end(self, trainer, module):
+        if self.path and trainer.current_epoch == 0:
+            trainer.save_checkpoint(self.path)
+
+
+class OwnTrial:
+    def __init__(self, case):
+        self.case = case
+        self.habits = case.habits
+        self.nodes, self.devices = map(int, self.habits.layout.split("x"))
+
+    def _options(self):
+        habits = self.habits
+        options = VALIDATIONS[habits.validation] | {
+            "num_nodes": self.nodes,
+            "max_epochs": EPOCHS,
+            "log_every_n_steps": 50,
+        }
+        if habits.precision == "16-mixed":
+            options["plugins"] = MixedPrecision(
+                "16-mixed", "cpu", torch.amp.GradScaler("cpu", 256.0, growth_interval=3)
+            )
+        else:
+            options["precision"] = habits.precision
+        if habits.loop == "automatic":
+            options["accumulate_grad_batches"] = int(habits.accumulate)
+            if habits.clip != "none":
+                options |= {"gradient_clip_val": 0.2, "gradient_clip_algorithm": habits.clip}
+        return options
+
+    def _fit(self, rank, method, save=None, resume=None):
+        habits = self.habits
+        of_ddp = {"find_unused_parameters": habits.has_unused, "static_graph": habits.needs_static_graph}
+        if method == "ddp":
+            strategy = DDPStrategy(**of_ddp)
+        else:
+            strategy = METHODS[method](gradient_as_bucket_view=habits.views == "yes", **of_ddp)
+        # DDP draws other random numbers after a validation, so only the check of a resume has dropout.
+        module = module_with(habits, 0.1 if habits.dropout == "yes" and (save or resume) else 0.0)
+        inputs = torch.randn(BATCHES + 1, 4, 16, generator=torch.Generator().manual_seed(rank))
+        batches = [(x, x[:, :CLASSES].argmax(1)) for x in inputs]
+        loaders = [torch.utils.data.DataLoader(part, batch_size=None) for part in (batches[1:], batches[:1])]
+        watcher = Watcher(save)
+        made = trainer(strategy, self.devices, callbacks=[watcher], use_distributed_sampler=False, **self._options())
+        made.fit(module, *loaders, ckpt_path=resume)
+        return {"first": watcher.first, "last": watcher.weights, "final": flat(module), "steps": made.global_step}
+
+    @cached_property
+    def _runs(self):
+        """Return the ranks of each fit by its name, or the error of one. All fits share their processes."""
+
+        def job(rank):
+            place(rank, self.devices)
+            runs = {}
+            if "lossless" in self.case.methods:
+                runs["ddp"] = self._fit(rank, "ddp")
+                runs["lossless"] = self._fit(rank, "lossless")
+            if "resumed" in self.case.methods:
+                runs["whole"] = self._fit(rank, self.habits.method, save=path)
+                runs["resumed"] = self._fit(rank, self.habits.method, resume=path)
+            return runs
+
+        size = 4000 if self.habits.buckets == "several" else 0
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            mock.patch.object(build, "buckets", lambda lane, _: buckets(lane, size)),
+        ):
+            path = Path(folder, "saved.ckpt")
+            try:
+                ranks = on_ranks(job, self.nodes * self.devices, timeout=200)
+            except AssertionError as error:
+                return str(error)
+        return {name: [rank[name] for rank in ranks] for name in ranks[0]}
+
+    def verdict(self, method):
+        if isinstance(self._runs, str):
+            return CRASHES, f"{self.habits}: {self._runs}"
+        fault = self._unlike_ddp() if method == "lossless" else self._unlike_whole_run()
+        return (WRONG, f"{self.habits}: {fault}") if fault else (WORKS, "")
+
+    def _are_apart(self, name, together):
+        last = torch.stack([rank["last"] for rank in self._runs[name]])
+        return any((group != group[0]).any() for group in last.split(together))
+
+    def _unlike_ddp(self):
+        for name in ("ddp", "lossless"):
+            if self._are_apart(name, self.nodes * self.devices):
+                return f"the ranks of {name} differ"
+        ddp, ours = self._runs["ddp"][0], self._runs["lossless"][0]
+        distance = (ours["last"] - ddp["last"]).norm() / (ddp["last"] - ddp["first"]).norm()
+        if not distance <= TOLERANCES[self.habits.precision]:
+            return f"the weights are {distance:.2g} of their way from DDP's"
+        return "" if ours["steps"] == ddp["steps"] else f"{ours['steps']} steps for DDP's {ddp['steps']}"
+
+    def _unlike_whole_run(self):
+        all_share = self.habits.method in ("compressed_ddp", "powersgd")
+        if self._are_apart("whole", self.nodes * self.devices if all_share else self.devices):
+            return "ranks that share gradients differ"
+        is_equal = torch.equal(self._runs["whole"][0]["final"], self._runs["resumed"][0]["final"])
+        return "" if is_equal else "the resumed run differs"
