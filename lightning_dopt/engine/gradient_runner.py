@@ -20,6 +20,15 @@ from lightning_dopt.engine.unreached import unreached
 from lightning_dopt.flat.slots import Field, FlatGradients, Handover
 
 
+def call_on_gradient(parameter: Tensor, hook: Callable[[Tensor], None]) -> RemovableHandle:
+    """Call a hook whenever a backward pass has added to the gradient of a parameter."""
+    # The user's code may have frozen it for this step, and only a trainable tensor takes a hook.
+    is_trainable = parameter.requires_grad
+    handle = parameter.requires_grad_().register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+    parameter.requires_grad_(is_trainable)
+    return handle
+
+
 class GradientRunner:
     """Runs a sync of gradients for the parameters of one optimizer.
 
@@ -193,12 +202,7 @@ class GradientRunner:
                     self.copies[bucket].gather()
                     self.copies[bucket].adopt()
 
-        parameter = self.parameters[name]
-        # The user's code may have frozen it for this step, and only a trainable tensor takes a hook.
-        is_trainable = parameter.requires_grad
-        handle = parameter.requires_grad_().register_post_accumulate_grad_hook(arrived)  # type: ignore[no-untyped-call]
-        parameter.requires_grad_(is_trainable)
-        return handle
+        return call_on_gradient(self.parameters[name], arrived)
 
     def _on_gradient(self, bucket: int, name: str) -> None:
         assert self._missing is not None

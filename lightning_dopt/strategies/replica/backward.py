@@ -20,6 +20,7 @@ from torch.utils.weak import TensorWeakRef
 
 from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.engine.gradient_runner import call_on_gradient
 from lightning_dopt.flat.slots import real
 from lightning_dopt.lightning import is_overridden
 from lightning_dopt.strategies.base.driver import PlanDriver
@@ -96,9 +97,8 @@ class BackwardPasses:
         self._hooks = ExitStack()
         if self._averages_early and not driver.automatic:
             for group in self._groups:
-                parameter: Any
                 for parameter in group.parameters:
-                    self._hooks.enter_context(parameter.register_post_accumulate_grad_hook(group.note_gradient))
+                    self._hooks.enter_context(call_on_gradient(parameter, group.note_gradient))
 
     def close(self) -> None:
         """Remove the hooks."""

@@ -65,12 +65,12 @@ from lightning_dopt.strategies.replica.changes import Changes
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints
 from lightning_dopt.strategies.replica.evaluation import Evaluation
 from lightning_dopt.strategies.replica.freezing import Freezing
+from lightning_dopt.strategies.replica.logged_values import LoggedValues
 from lightning_dopt.strategies.replica.manual import ManualSteps, counts_skipped_steps
 from lightning_dopt.strategies.replica.options import check_ranks, check_tolerance, given_plan
 from lightning_dopt.strategies.replica.pacer import Pacer, check_module, check_pace, skipped_loss
 from lightning_dopt.strategies.replica.places import Place
 from lightning_dopt.strategies.replica.rhythm import REGULAR, Rhythm
-from lightning_dopt.strategies.replica.logged_values import LoggedValues
 from lightning_dopt.strategies.replica.time_limits import TimeLimits
 from lightning_dopt.sync.pace import LocalSteps
 
