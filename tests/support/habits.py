@@ -27,10 +27,12 @@ AXES = {
     "buffer": (0.6, "none average center late teacher"),
     "freeze": (0.6, "none always from_epoch until_epoch until_step in_turn in_turn_by_hook"),
     "loop": (0.5, "automatic manual raw closure two_optimizers toggled actor_critic two_steps"),
-    "passes": (0.35, "one two retained kept inputs clipped_between sharpness"),
+    "passes": (0.35, "one two retained kept restored inputs clipped_between sharpness"),
     "block": (0.4, "none toggle_model no_sync switch"),
     "override": (0.65, "none closure_first skips own_backward"),
-    "hook": (0.45, "none in_place assigned by_data dropped previous filtered cleared on_tensor"),
+    "hook": (0.45, "none in_place assigned by_data dropped previous filtered cleared emptied on_tensor"),
+    "turns": (0.6, "all by_batch"),
+    "bounds": (0.85, "none clamped"),
     "when": (0.5, "before_step after_backward"),
     "zero": (0.8, "none zeros"),
     "optimizer": (0.35, "adamw sgd fused foreach tensor_lr groups rmsprop"),
@@ -88,14 +90,13 @@ class Habits(SimpleNamespace):
         if self.front == "sparse":
             self._reset("clip", "hook", "precision", "freeze", "passes", "override", "views")
             self.optimizer = "sgd"
-        if self.loop in ("toggled", "actor_critic", "two_steps") or self.passes in (
-            "kept",
-            "sharpness",
-            "clipped_between",
-        ):
+        needs_means = self.passes in ("kept", "restored", "sharpness", "clipped_between")
+        if self.loop in ("toggled", "actor_critic", "two_steps") or needs_means:
             self._reset("accumulate")
         if self.loop == "toggled":
             self._reset("freeze")
+        if self.loop not in ("toggled", "actor_critic"):
+            self._reset("turns")
         if self.accumulate == "1" or (self.block == "toggle_model" and self.loop not in ("manual", "closure")):
             self._reset("block")
         if self.accumulate != "1":
@@ -126,7 +127,7 @@ class Habits(SimpleNamespace):
             self._reset("clip")
         if self.passes in ("sharpness", "clipped_between"):
             self._reset("passes")
-        if self.hook in ("previous", "filtered", "cleared"):
+        if self.hook in ("previous", "filtered", "cleared", "emptied"):
             self._reset("hook")
 
 
@@ -287,6 +288,8 @@ class Automatic(Network):
             for optimizer in self.trainer.optimizers:
                 for group in optimizer.param_groups:
                     group["lr"] = 0.003 * min(1, done / 4)
+        if self.habits.bounds == "clamped":
+            self.blocks[1].up.weight.data.clamp_(-0.2, 0.2)
         self.index = index
         return self.train_on(batch, index)
 
@@ -324,6 +327,8 @@ class Automatic(Network):
                 p.grad = self.earlier[p] = p.grad + 0.5 * self.earlier.get(p, 0)
             elif kind == "cleared" and self.index == 2:
                 p.grad.zero_()
+            elif kind == "emptied" and self.index == 2:
+                p.grad = None
             elif kind == "dropped" and self.current_epoch == 0 and p is self.head.bias:
                 p.grad = None
 
@@ -354,6 +359,8 @@ class Manual(Automatic):
             with self._blocked(optimizers[0]):
                 self._passes(batch, index)
             return
+        if habits.turns == "by_batch":
+            optimizers = [optimizers[index % 2]]
         self._steps(optimizers, lambda: self._passes(batch, index))
         if habits.schedule == "one_cycle" or is_last:
             for config in self.trainer.lr_scheduler_configs:
@@ -411,6 +418,12 @@ class Manual(Automatic):
             self.manual_backward(0.1 * self.loss(batch, index, 0.5))
             for p, gradient in first.items():
                 p.grad = gradient if p.grad is None else gradient + p.grad
+        elif kind == "restored":
+            saved = {p: gradient.clone() for p, gradient in first.items() if p.dim() == 1}
+            self.zero_grad()
+            self.manual_backward(self.loss(batch, index, 0.5))
+            for p, gradient in saved.items():
+                p.grad = gradient
         elif kind == "sharpness":
             before = {p: p.data.clone() for p in first}
             for p, gradient in first.items():
