@@ -24,7 +24,7 @@ _LIGHTNING = r"(lightning\.pytorch|pytorch_lightning|lightning\.fabric|lightning
 _ALLOWED = re.compile(
     rf"({_LIGHTNING}\.(trainer|loops|strategies|plugins|overrides|utilities\.data"
     r"|callbacks\.(model_checkpoint|early_stopping|timer))"
-    r"|lightning_dopt\.strategies\.(base|named|replica|slow_link)"
+    r"|lightning_dopt\.strategies\.(base|named|replica(?!\.logged_values)|slow_link)"
     r"|lightning_dopt\.(checkpoints|processes|lightning\._private)"
     r"|lightning_dopt\.(engine(?!\.simulate)|comm|privacy(?!\.audit)|callbacks\.(comm_report|comm_health|restart_points))"
     r"|(lightning_dopt\.)?recipes\.last_checkpoint)(\.|$)"

@@ -35,7 +35,8 @@ class Logs(Regressor):
 
     def training_step(self, *args):
         if self.global_step % self.every == 0:
-            self.log("one", 1.0, sync_dist=True)
+            self.log("one", self.all_gather(torch.ones(())).mean())
+        self.log("deferred", 1.0, sync_dist=True)
         return super().training_step(*args)
 
 

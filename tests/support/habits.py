@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 
 AXES = {
     "layout": (0.55, "2x1 2x2 2x2 3x1"),
-    "method": (0.25, "compressed_ddp gossip gossip slow_link slow_link slow_link pooled powersgd gossip_int8"),
+    "method": (0.25, "compressed_ddp gossip fast_gossip slow_link slow_link slow_link pooled powersgd gossip_int8"),
     "buckets": (0.8, "several one"),
     "views": (0.85, "no yes"),
     "sizes": (0.6, "even odd"),
@@ -327,9 +327,9 @@ class Automatic(Network):
                 p.grad = self.earlier[p] = p.grad + 0.5 * self.earlier.get(p, 0)
             elif kind == "cleared" and self.index == 2:
                 p.grad.zero_()
-            elif kind == "emptied" and self.index == 2:
-                p.grad = None
-            elif kind == "dropped" and self.current_epoch == 0 and p is self.head.bias:
+            elif (kind == "emptied" and self.index == 2) or (
+                kind == "dropped" and self.current_epoch == 0 and p is self.head.bias
+            ):
                 p.grad = None
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from lightning_dopt._utils.patch import ignore, patch
+from lightning_dopt._utils.patch import ignore, patch, patched
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 
@@ -32,7 +32,7 @@ def offer_methods(module: nn.Module) -> Callable[[], None]:
 
 
 def _no_sync(module: Any) -> AbstractContextManager[None]:
-    return module.trainer.strategy.block_backward_sync()
+    return patched(module, require_backward_grad_sync=False)
 
 
 def explain(error: BaseException, module: nn.Module | None) -> None:

@@ -379,7 +379,10 @@ class ReplicaStrategy(Collectives):
         if self.in_step:
             with self._name_failed_rank("comparison of options"):
                 self._run_store = store_of_run()
-        if self.in_step and not (self.pace or self.leave_out or self.steps_alone or self._joins_hosted_runs):
+        # Differential privacy decides for each logged value whether it may leave its rank.
+        is_private = any(getattr(callback, "is_private", False) for callback in trainer.callbacks)
+        may_lag = self.pace or self.leave_out or self.steps_alone or self._joins_hosted_runs
+        if self.in_step and not (may_lag or is_private):
             self._logged = LoggedValues(trainer, self._run_store, self._name_failed_rank)
         self._fit_logging_to_plan()
         self._handle_signals(self._agreement)
