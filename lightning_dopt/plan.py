@@ -174,6 +174,8 @@ class Plan(Part):
             as they are on one rank, on parts of a replica, and where ranks may come, go or be left out.
         scale_tables: Whether gossip and ``slow_link`` scale Adam's options for embedding tables with the number of replicas,
             see :mod:`lightning_dopt.engine.table_steps`. Other plans never do, nor does a run that began without it.
+        outer_step: Whether each replica of gossip applies the outer step of ``slow_link`` to its own progress, in every fourth
+            step. That sends nothing, and needs 8 bytes for each weight outside of embedding tables.
 
     Raises:
         ValueError: an argument out of range, or syncs that cannot be combined.
@@ -184,6 +186,7 @@ class Plan(Part):
     last_round: bool = False
     fit_link: bool = False
     scale_tables: bool = True
+    outer_step: bool = False
     _resolved_later = frozenset({"scale_tables"})
 
     def __init__(
@@ -200,6 +203,7 @@ class Plan(Part):
         last_round: bool = False,
         fit_link: bool = False,
         scale_tables: bool = True,
+        outer_step: bool = False,
     ) -> None:
         self.corrections = [_typed("corrections", c, Correction, "Plan") for c in corrections]
         self.syncs = [_remembering(_typed("syncs", s, Sync, "Plan"), self.corrections) for s in syncs]
@@ -217,6 +221,8 @@ class Plan(Part):
         checks.check_outers(self.syncs)
         check_choice("Plan", "state_dtype", state_dtype, get_args(StateDtype))
         self.state_dtype, self.shard_outer = state_dtype, check_flag("Plan", "shard_outer", shard_outer)
+        self.outer_step = check_flag("Plan", "outer_step", outer_step)
+        checks.check_outer_step(self)
         checks.check_storage(self)
         self.last_round = check_flag("Plan", "last_round", last_round)
         checks.check_last_round(self)

@@ -26,7 +26,7 @@ FIRST = {
     "diloco": "DiLoCo as published: many local steps, then an outer step",
     "compressed_ddp": "DDP with compressed gradients, for a network that is nearly fast enough",
     "efficient_adam": "one bit per parameter in every step; replicas stay equal",
-    "gossip": "each rank averages with its neighbors only",
+    "fast_gossip": "each rank averages with one neighbor at a time, in eight bits",
     "sharded": "for a model that does not fit on one device; behind slow links qsdp or pipeline",
     "s3://bucket/run": "for machines that share only a bucket or a folder",
 }

@@ -28,6 +28,7 @@ from lightning_dopt.compress.memory import (
     ErrorFeedback,
     Memory,
     MoniQua,
+    Rounded,
     as_compressor,
 )
 from lightning_dopt.compress.noise import GaussianNoise
@@ -89,6 +90,7 @@ __all__ = [
     "RandK",
     "RandomProjection",
     "RandomShift",
+    "Rounded",
     "Sign",
     "TernGrad",
     "Threshold",

@@ -74,6 +74,7 @@ _CLASSES: dict[str, type[Codec]] = {
     "decoupled_momentum": memory.DecoupledMomentum,
     "diana": memory.DIANA,
     "difference": memory.Difference,
+    "rounded": memory.Rounded,
     "deep_squeeze": memory.DeepSqueeze,
     "moni_qua": memory.MoniQua,
     "direct": memory.Direct,

@@ -27,6 +27,7 @@ from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.engine.lost_peers import check_links
 from lightning_dopt.engine.mean import MeanReplica
 from lightning_dopt.engine.placement import Offload, Placement
+from lightning_dopt.engine.replica_step import ReplicaStep
 from lightning_dopt.engine.rounds import Rounds
 from lightning_dopt.engine.sites import equal_in_site
 from lightning_dopt.engine.state import EngineState
@@ -189,6 +190,7 @@ class EngineAssembly(EngineState):
             lane.equal_in_site = equal_in_site(plan, lane.sync)
         self._connect_variates()
         self._watch_pulls()
+        self._connect_replica_step()
         self.fitter = None
         if fits_link:
             self.fitter = self.fitter_class(builder, self.masked, rules)
@@ -201,12 +203,21 @@ class EngineAssembly(EngineState):
         ranks = 1.0 / sum(weight**2 for weight in self.means)
         return round(ranks / self.plan.within, 6)
 
+    def _connect_replica_step(self) -> None:
+        self.replica_step = None
+        if self.plan.outer_step and self._device.type != "meta":
+            sender = self.traits.sender(self.plan.syncs[-1])
+            replicas = self.world.size // self.plan.within
+            storage = self._storage("parameters")
+            self.replica_step = ReplicaStep(self.parameters, self.flat.lanes, sender, replicas, storage)
+            self.replica_step.follow(self.inner.optimizers)
+
     def _watch_pulls(self) -> None:
         lane = max(lanes_of(self.runners), key=lambda lane: lane.lane.numel, default=None)
         if lane is None:
             return
         if self.world.rank == 0 and self.world.size > self.plan.within and GossipPull.suits(self.plan):
-            lane.pulls = GossipPull.of(lane.lane, lane.sender)
+            lane.pulls = GossipPull.of(lane.lane, lane.sender, self.plan)
 
     def _connect_variates(self) -> None:
         self.variates = None
@@ -256,10 +267,14 @@ class EngineAssembly(EngineState):
     def _settle_placement(self) -> None:
         """Give the state its final place, now that steps have shown how much memory they need."""
         lanes = lanes_of(of_parameters(self.runners))
+        # Gossip that overlaps has a message in flight after each update, which needs no state that could move.
+        lanes = [lane for lane in lanes if not self.plan.outer_step or lane.channel.state.memory]
         if all(flight.is_complete for lane in lanes for flight in lane.flights):
             self.placement.settle()
             for lane in lanes:
                 lane.move(self._storage("parameters"))
+            if self.replica_step is not None:
+                self.replica_step.move(self._storage("parameters"))
 
     @property
     @override
@@ -305,6 +320,8 @@ class EngineAssembly(EngineState):
             self.variates.close()
         if self.fitter is not None:
             self.fitter.close()
+        if self.replica_step is not None:
+            self.replica_step.close()
         self.inner.close()
 
 

@@ -12,6 +12,7 @@ from lightning_dopt._utils import later as _later
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress._precision import full_precision
+from lightning_dopt.engine import replica_step
 from lightning_dopt.engine.buffer_sync import BufferSync
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.channel import Channel
@@ -236,6 +237,8 @@ class Engine(EngineOutlook):
             self._settle_placement()
         for correction in self.corrections:
             correction.on_stepped()
+        if self.replica_step is not None and step % replica_step.EVERY == 0:
+            self.replica_step.take()
 
         compare_every = self.plan.compare_every
         reads_weights = self.runners or self.corrections or compare_every

@@ -1,4 +1,4 @@
-"""Notice that gossip with Adam has different data on its ranks, from the messages that they exchange anyway.
+"""Notice that gossip with Adam or an outer step has different data on its ranks, from the messages that they exchange anyway.
 
 With equal data, mixing pulls a replica in a new direction each time. With its own data, it keeps undoing the same steps.
 It also does so in the rows of rare tokens or classes, which Adam scales differently on each rank. So tables and heads are left
@@ -22,7 +22,7 @@ from lightning_dopt.outer.shaping import Sender
 from lightning_dopt.plan import Plan
 
 WINDOW, EVERY, LAST = 6, 48, 2000
-"""So many pulls are added up in every so many steps, up to the last. Adam's momentum forgets its noise in between."""
+"""The pulls of so many steps are added up in every so many steps, up to the last. Momentum forgets its noise between."""
 THRESHOLD = 0.25
 """The cosine of successive sums that counts as evidence, as the median over the tensors."""
 ENOUGH = 1.2
@@ -35,7 +35,10 @@ _MOST_TENSORS = 8
 class GossipPull:
     """Watches a sample of one lane, and warns once. It never waits for an accelerator."""
 
-    def __init__(self, fields: Sequence[Field], device: torch.device) -> None:
+    def __init__(self, fields: Sequence[Field], device: torch.device, period: int = 1) -> None:
+        self._period = period
+        self._window = max(1, WINDOW // period)
+        self._every = max(2, EVERY // period)
         generator = torch.Generator().manual_seed(0)
         shape = (SAMPLE // len(fields),)
         places = [f.offset + torch.randint(f.numel, shape, generator=generator, device="cpu") for f in fields]
@@ -46,19 +49,21 @@ class GossipPull:
         self._evidence = 0.0
 
     @classmethod
-    def of(cls, lane: Lane, sender: Sender) -> GossipPull | None:
+    def of(cls, lane: Lane, sender: Sender, plan: Plan) -> GossipPull | None:
         """Watch a lane, if it has tensors that can tell."""
         dense = [field for field in lane.fields if sender.role(field.name) not in ("table", "head")]
         large = [field for field in dense if field.numel >= _FEWEST_WEIGHTS]
-        if not large or sender.inner != "adam":
+        if not large or not (sender.inner == "adam" or plan.outer_step):
             return None
         # Different labels show most in the last layers.
-        return cls(large[-_MOST_TENSORS:], lane.live.device)
+        return cls(large[-_MOST_TENSORS:], lane.live.device, plan.syncs[-1].when.period or 1)
 
     @staticmethod
     def suits(plan: Plan) -> bool:
-        """Return whether a plan is plain gossip in every step, which gradient tracking could replace."""
+        """Return whether a plan is gossip that gradient tracking could replace: in every step, or with an outer step."""
         syncs = plan.between_replicas().syncs
+        if plan.outer_step:
+            return True
         if len(syncs) != 1 or plan.corrections:
             return False
         (sync,) = syncs
@@ -69,7 +74,8 @@ class GossipPull:
 
     def before_send(self, weights: Tensor, step: int) -> None:
         """Note the weights that leave."""
-        is_due = step % EVERY >= EVERY - WINDOW and step < LAST and self._evidence < ENOUGH
+        is_in_window = step // self._period % self._every >= self._every - self._window
+        is_due = is_in_window and step < LAST and self._evidence < ENOUGH
         self._sent = self._sample(weights) if is_due else None
 
     def received(self, mixed: Tensor) -> None:
@@ -77,7 +83,7 @@ class GossipPull:
         if self._sent is None:
             return
         self._pulls.append(self._sample(mixed) - self._sent)
-        if len(self._pulls) < WINDOW:
+        if len(self._pulls) < self._window:
             return
         earlier, self._earlier = self._earlier, torch.stack(self._pulls).sum(0)
         self._pulls = []
@@ -89,7 +95,7 @@ class GossipPull:
         self._evidence = self._evidence + cosine if cosine > THRESHOLD else 0.0
         if self._evidence >= ENOUGH:
             warnings.warn(
-                "gossip: the ranks seem to have different data, on which gossip with Adam can end far behind DDP; use gradient "
+                "gossip: the ranks seem to have different data, on which gossip can end far behind DDP; use gradient "
                 "tracking, as in ReplicaStrategy(plan=plans.gradient_tracking(codec=Int8())), which sends half the bytes",
                 stacklevel=1,
             )

@@ -44,7 +44,8 @@ class MaskedGradients:
         self.plan = plan
         self.parameters = parameters
         self.size = size
-        lossy = [sync for sync in plan if sync.what.slot in ("parameters", "gradients") and may_spread(sync)]
+        syncs = [sync for sync in plan if sync.what.slot in ("parameters", "gradients")]
+        lossy = [sync for sync in syncs if plan.outer_step or may_spread(sync)]
         self._syncs: dict[str, Sync] = {name: sync for sync in lossy for name in selected(sync, parameters)}
         self.watches = bool(self._syncs)
         self.after_backward_every: int | None = RARELY
@@ -143,7 +144,7 @@ class MaskedGradients:
             self._spreaders[id(sync)] = spreader(self.plan, sync, self.size)
         component = self._spreaders[id(sync)]
         if component is None:
-            if sync.isotropic or self.plan.fit_link:
+            if sync.isotropic or self.plan.fit_link or self.plan.outer_step:
                 self.names.add(name)
             return None
         late = "mask it in on_before_optimizer_step, " if sync.what.slot == "gradients" else ""

@@ -98,6 +98,15 @@ class OuterStep:
         if self.site is not None:
             yield from self.gather(self.site)
 
+    def step_alone(self, direction: Tensor) -> Tensor:
+        """Step an anchor of SGD that no site shares, and return it on the device of ``direction``, which is overwritten."""
+        if direction.device != self.anchor.device:
+            self.step_in_parts(direction)
+            return direction
+        with phase("outer_step"), _in_place(self.optimizer, wanted=True):
+            self.step_share(direction)
+        return self.anchor
+
     @property
     def streams(self) -> bool:
         """Whether :meth:`step_in_parts` can take the step."""

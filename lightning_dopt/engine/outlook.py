@@ -114,7 +114,7 @@ class EngineOutlook(EngineAssembly):
     @cached_property
     def _plan_can_skip_hooks(self) -> bool:
         """Whether the plan allows any step to skip :meth:`before_step` and :meth:`after_step`."""
-        if self.corrections or self.world.leave_out is not None:
+        if self.corrections or self.plan.outer_step or self.world.leave_out is not None:
             return False
         has_work_after_step = self.buffer_runner is not None or self.plan.compare_every > 0
         if any(self.gradients) and has_work_after_step:

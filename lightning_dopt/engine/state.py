@@ -19,6 +19,7 @@ from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.link_fitter import LinkFitter
+from lightning_dopt.engine.replica_step import ReplicaStep
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner, lanes_of
 from lightning_dopt.engine.table_steps import TableSteps
@@ -60,6 +61,7 @@ class EngineState:
     zero_rates: ZeroRates
     masked: set[str]
     fitter: LinkFitter | None
+    replica_step: ReplicaStep | None = None
     rules = Rules()
     """The rules that the run began with."""
     variates: ControlVariates | None
@@ -145,6 +147,8 @@ class EngineState:
             state["variates"] = self.variates.state_dict()
         if self.buffer_sync is not None and self.buffer_sync.selects:
             state["buffers"] = self.buffer_sync.state_dict()
+        if self.replica_step is not None:
+            state["outer_step"] = self.replica_step.state_dict()
         if self.zero_rates.names:
             state["zero_rates"] = sorted(self.zero_rates.names)
         if self.masked:
@@ -247,6 +251,8 @@ class EngineState:
                 tensor.copy_(tensors[name])
         if self.variates is not None and "variates" in state:
             self.variates.load_state_dict(state["variates"])
+        if self.replica_step is not None:
+            self.replica_step.load_state_dict(state["outer_step"])
         self.world.ledger.load_state_dict(state["ledger"])
         if self.world.clock is not None and state["clock"] is not None:
             self.world.clock.load_state_dict(state["clock"])

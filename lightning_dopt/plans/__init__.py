@@ -29,7 +29,7 @@ from lightning_dopt.plans.federated import apfl, fedadagrad, fedadam, fedavg, fe
 from lightning_dopt.plans.few_levels import drive, qsgd, sign_sgd, terngrad
 from lightning_dopt.plans.fish_mask import fish_mask
 from lightning_dopt.plans.fsgld import fsgld
-from lightning_dopt.plans.gossip import gossip
+from lightning_dopt.plans.gossip import fast_gossip, gossip
 from lightning_dopt.plans.grass import grass
 from lightning_dopt.plans.isoloco import isoloco
 from lightning_dopt.plans.l_greco import l_greco
@@ -101,6 +101,7 @@ __all__ = [  # noqa: RUF022  (by family, see FAMILIES)
     "one_bit_adam",
     "dion",
     "gossip",
+    "fast_gossip",
     "dmsgd",
     "decentlam",
     "qg_dsgdm",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from typing import Literal
 
 from lightning_dopt._utils.checks import check_choice, check_int
@@ -9,7 +10,7 @@ from lightning_dopt._utils.hints import OrName
 from lightning_dopt.combine import Mixing, Repeated
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec, Compressor
-from lightning_dopt.compress.memory import Difference
+from lightning_dopt.compress.memory import Difference, Rounded
 from lightning_dopt.corrections import (
     Correction,
     ExactDiffusion,
@@ -23,6 +24,7 @@ from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.plans._options import method_options
 from lightning_dopt.sync.apply import Blocking
 from lightning_dopt.sync.schedules import Every
+from lightning_dopt.sync.what import Fragment
 from lightning_dopt.topology import Lazy, OnePeerExponential, Ring
 from lightning_dopt.topology.base import Topology
 
@@ -59,6 +61,7 @@ def gossip(
     rounds: int = 1,
     *,
     scale_tables: bool = True,
+    outer_step: bool = False,
 ) -> Plan:
     """Decentralized SGD (D-PSGD): average the weights with the neighbors in every step, ``x_i <- sum_j W_ij x_j``.
 
@@ -80,6 +83,8 @@ def gossip(
         sync_every: Optimizer steps between exchanges (DFedAvg).
         rounds: Gossip exchanges in a row (multi-gossip).
         scale_tables: Whether embedding tables get longer steps of Adam, which makes up for the averaging of replicas.
+        outer_step: Whether each replica takes outer steps on its own progress, as under ``"fast_gossip"``. With ``sync_every``
+            above 1, the weights then travel in as many fragments, one in each step.
 
     Raises:
         ValueError: an unknown correction or order, or one that does not fit the other arguments.
@@ -117,7 +122,43 @@ def gossip(
         combine=Mixing() if rounds == 1 else Repeated(rounds),
         apply=Blocking(order=order or ("awc" if isinstance(made, Extra) else "atc")),
     )
-    return Plan([*extra, mix], [made] if made is not None else [], scale_tables=scale_tables)
+    mixes = _in_fragments(mix, sync_every) if outer_step and sync_every > 1 else [mix]
+    return Plan([*extra, *mixes], [made] if made is not None else [], scale_tables=scale_tables, outer_step=outer_step)
+
+
+def _in_fragments(sync: Sync, count: int) -> list[Sync]:
+    syncs = [copy.copy(sync) for _ in range(count)]
+    for index, each in enumerate(syncs):
+        each.when = Every(count, index)
+        each.what = Fragment(index, count, "balanced", optional=True)
+    return syncs
+
+
+@method_options
+def fast_gossip(
+    topology: OrName[Topology] | None = None,
+    order: Order | None = None,
+    sync_every: int = 1,
+    *,
+    scale_tables: bool = True,
+) -> Plan:
+    """Gossip in eight bits, in which each replica takes outer steps on its own progress.
+
+    It is ``gossip(codec=Rounded(), outer_step=True)``, and needs similar data on all ranks.
+
+    Args:
+        topology: Communication graph. ``None`` means the one-peer exponential graph.
+        order: As for :func:`gossip`; ``"awc"`` sends during the forward and backward pass.
+        sync_every: Steps between two exchanges of a weight. With 4, a quarter of the model travels in each step.
+        scale_tables: Whether embedding tables get longer steps of Adam, which makes up for the averaging of replicas.
+
+    Raises:
+        ValueError: an option out of range.
+
+    Source: Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms?", arXiv 1705.09056, with the outer
+    step of :func:`slow_link`.
+    """
+    return gossip(topology, Rounded(), order=order, sync_every=sync_every, scale_tables=scale_tables, outer_step=True)
 
 
 def correction_by_name(correction: CorrectionName | Correction) -> Correction | None:

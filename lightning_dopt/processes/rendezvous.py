@@ -26,9 +26,13 @@ from lightning_dopt.lightning import _private
 from lightning_dopt_command import gloo_interface
 
 HOST_AND_JOIN = "`dopt host -- COMMAND` on one machine and `dopt join INVITATION -- COMMAND` on the others"
+_ROUTES = (
+    "Every strategy, gossip too, needs routes between all machines. If only neighbors are connected, run "
+    "`sysctl -w net.ipv4.ip_forward=1` on each, and `ip route add NETWORK via NEIGHBOR` for each network that it lacks"
+)
 _REMEDY = (
     f"Behind NAT or a firewall, run {HOST_AND_JOIN}, which needs one open port. "
-    f"Otherwise open all ports between the machines, or name another interface in {gloo_interface.VARIABLE}"
+    f"Otherwise open all ports between the machines, or name another interface in {gloo_interface.VARIABLE}. {_ROUTES}"
 )
 _PROBE = 10.0
 """Seconds to connect to a port. TCP tries four times within them."""
@@ -120,6 +124,8 @@ def connecting(place: Place | None, timeout: timedelta, needs_gloo: bool) -> Ite
             raise
         seconds = min(time.monotonic() - began, timeout.total_seconds())
         advice = blocked or "start all processes with the same address, port and numbers of nodes and devices"
+        if not blocked and not place.one_machine and place.size > 2:
+            advice += f". {_ROUTES}"
         raise SyncError(
             f"rank {place.rank} of {place.size} could not connect to the others at {place} within {seconds:.0f} s: "
             f"{advice} ({first_line(error)})"
@@ -181,6 +187,8 @@ def _awaited_at_start(place: Place) -> str:
         text = f"rank 0 at {place}, or for other ranks to connect there"
     if not place.one_machine:
         text += "; start every machine with this MASTER_ADDR and MASTER_PORT, and with its own NODE_RANK"
+        if place.size > 2:
+            text += f". {_ROUTES}"
     return text
 
 

@@ -6,17 +6,19 @@ The methods are in ``plans/gossip.py``. ``topology/`` says who the neighbors are
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Literal
 
 from lightning_dopt import plans
 from lightning_dopt._utils.hints import OrName, Unpack
 from lightning_dopt.compress.base import Codec
+from lightning_dopt.compress.memory import Rounded
 from lightning_dopt.corrections import Correction
 from lightning_dopt.plans.gossip import CorrectionName, Order
 from lightning_dopt.strategies.base.keywords import OptionsButWithin, ReplicaOptions
 from lightning_dopt.strategies.base.replicas import Replicas
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.topology import NodeRule, UndirectedGraph
+from lightning_dopt.topology import NodeRule, RoundRobin, UndirectedGraph
 from lightning_dopt.topology.base import Topology
 
 
@@ -34,6 +36,7 @@ class GossipStrategy(ReplicaStrategy):
 
     Args:
         topology: With whom a rank exchanges, such as ``Ring()``; ``None`` means ``OnePeerExponential()``, one neighbor per step.
+            With ``on_lost_peer="continue"`` or ``patience`` it means ``RoundRobin()``, in which all pairs of ranks take turns.
         codec: Packs what is sent, such as ``Int8()``; a lossy compressor is wrapped in ``Difference``. ``None`` sends float32.
         correction: Removes the bias of non-IID data: ``"exact_diffusion"`` or ``"gradient_tracking"``; ``"none"`` does not.
         order: ``"atc"`` averages after the optimizer step, ``"cta"`` before the forward pass, ``"awc"`` while computing;
@@ -43,6 +46,8 @@ class GossipStrategy(ReplicaStrategy):
         rounds: Exchanges with neighbors per average, at least 1; more bring replicas closer together and send more.
         within: The ranks of a replica, or ``"auto"`` for the devices of a node; ``None`` is ``"auto"`` without a topology.
         scale_tables: Whether embedding tables get longer steps of Adam, which makes up for the averaging of replicas.
+        outer_step: Whether each replica takes outer steps on its own progress, as under ``"fast_gossip"``. With ``sync_every``
+            above 1, the weights then travel in as many fragments, one in each step.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``.
 
     See :func:`lightning_dopt.plans.gossip` for the sources.
@@ -59,13 +64,75 @@ class GossipStrategy(ReplicaStrategy):
         *,
         within: int | Literal["auto"] | None = None,
         scale_tables: bool = True,
+        outer_step: bool = False,
         **options: Unpack[OptionsButWithin],
     ) -> None:
         fixed_order = None if order == "auto" else order
-        plan = plans.gossip(topology, codec, correction, fixed_order, sync_every, rounds, scale_tables=scale_tables)
+        over = partial(
+            plans.gossip,
+            codec=codec,
+            correction=correction,
+            order=fixed_order,
+            sync_every=sync_every,
+            rounds=rounds,
+            scale_tables=scale_tables,
+            outer_step=outer_step,
+        )
+        plan = over(topology)
+        may_lose_links = options.get("on_lost_peer") == "continue" or options.get("patience") is not None
+        if topology is None and may_lose_links and plan.syncs[-1].topology.directed:
+            plan = over(RoundRobin())
         replicas = Replicas.of_name(type(self).__name__, "gossip", within, topology=topology, order=order)
         super().__init__(plan=plan, within=replicas.within, **options)
         self._replicas = replicas
+
+
+class FastGossipStrategy(GossipStrategy):
+    """Gossip in eight bits, in which each replica takes outer steps on its own progress.
+
+    .. code-block:: python
+
+        strategy = FastGossipStrategy()  # the same as Trainer(strategy="fast_gossip")
+        trainer = Trainer(devices=4, max_steps=1000, strategy=strategy)
+        trainer.fit(module, data)
+
+    It is ``GossipStrategy(codec="rounded", outer_step=True)``, and needs similar data on all ranks.
+
+    Args:
+        topology: As for :class:`GossipStrategy`.
+        order: As for :class:`GossipStrategy`.
+        sync_every: Steps between two exchanges of a weight. With 4, a quarter of the model travels in each step.
+        within: As for :class:`GossipStrategy`.
+        scale_tables: As for :class:`GossipStrategy`.
+        **options: Those of :class:`ReplicaStrategy`, except ``plan``.
+
+    See :func:`lightning_dopt.plans.fast_gossip` for the source.
+    """
+
+    _fixed_options = ("codec", "correction", "rounds", "outer_step")
+
+    def __init__(
+        self,
+        topology: OrName[Topology] | None = None,
+        order: Literal["atc", "cta", "awc", "auto"] | None = None,
+        sync_every: int = 1,
+        *,
+        within: int | Literal["auto"] | None = None,
+        scale_tables: bool = True,
+        **options: Unpack[OptionsButWithin],
+    ) -> None:
+        super().__init__(
+            topology=topology,
+            codec=Rounded(),
+            correction="none",
+            order=order,
+            sync_every=sync_every,
+            rounds=1,
+            within=within,
+            scale_tables=scale_tables,
+            outer_step=True,
+            **options,
+        )
 
 
 class WeightedGossipStrategy(ReplicaStrategy):

@@ -30,7 +30,7 @@ def check_storage(plan: Plan) -> None:
     memories = [as_compressor(sync.codec)[1] for sync in plan]
     rules = [sync.outer.as_sgd() for sync in plan if sync.outer is not None]
     narrows = any(m is not None and m.accumulates for m in memories) or any(sgd and sgd[1] for sgd in rules)
-    if plan.state_dtype != "float32" and not narrows:
+    if plan.state_dtype != "float32" and not (narrows or plan.outer_step):
         raise RefusalError(
             f"Plan(state_dtype={plan.state_dtype!r}): this plan has no ErrorFeedback and no outer SGD with momentum"
         )
@@ -41,6 +41,18 @@ def check_storage(plan: Plan) -> None:
         raise RefusalError(
             "Plan(shard_outer=True): needs sites with equal anchors, an elementwise outer optimizer and no corrections, as in "
             "diloco(within=8) or slow_link(within=8)"
+        )
+
+
+def check_outer_step(plan: Plan) -> None:
+    """Refuse the outer step of each replica for other plans than gossip."""
+    if not plan.outer_step:
+        return
+    syncs = plan.between_replicas().syncs
+    mixes_weights = all(sync.what.slot != "gradients" and sync.signal == "value" and not sync.outer for sync in syncs)
+    if plan.corrections or not mixes_weights:
+        raise RefusalError(
+            "outer_step=True: needs gossip without a correction or an outer optimizer; remove one of them"
         )
 
 

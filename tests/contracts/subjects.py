@@ -249,6 +249,7 @@ SUBJECTS = {EXACT: Subject("compressed_ddp", options={"codec": dopt.Identity()},
         Subject("slow_link", "overlapped", options=_ROUNDS),
         Subject("pooled", "pooled", {"sync_every": 2, "fragments": 1, "overlap": 1, "lr": 0.01}),
         Subject("gossip"),
+        Subject("fast_gossip"),
         Subject("weighted_gossip"),
         Subject("compressed_ddp"),
         Subject("lo_fi"),
@@ -285,7 +286,7 @@ _BY_MACHINE = {"within": "auto"}
 ON_TWO_NODES = {
     f"{name} on two nodes": replace(SUBJECTS[name], options=SUBJECTS[name].options | options, ranks=4, nodes=2)
     for name, options in {
-        **{name: {} for name in (EXACT, "gossip", "compressed_ddp", "demo", "slow_link", "pooled")},
+        **{name: {} for name in (EXACT, "gossip", "fast_gossip", "compressed_ddp", "demo", "slow_link", "pooled")},
         "local_sgd": _BY_MACHINE,
     }.items()
 }

@@ -20,6 +20,7 @@ pytestmark = MARKS
 # Four bits would round the shares of two devices otherwise than the message of one.
 STRATEGIES = {
     "gossip": dopt.GossipStrategy,
+    "fast_gossip": dopt.FastGossipStrategy,
     "compressed_ddp": dopt.CompressedDDPStrategy,
     "slow_link": lambda: dopt.SlowLinkStrategy(4, codec="identity"),
     "pooled": lambda: dopt.PooledStrategy(4, codec="identity"),

@@ -24,6 +24,7 @@ from tests.support.launch_order import deadlock
 pytestmark = MARKS
 STRATEGIES = {
     "gossip": dopt.GossipStrategy,
+    "fast_gossip": dopt.FastGossipStrategy,
     "compressed_ddp": dopt.CompressedDDPStrategy,
     "slow_link": lambda: dopt.SlowLinkStrategy(4),
     "pooled": lambda: dopt.PooledStrategy(4),
@@ -211,7 +212,7 @@ def fit(place, name, servers, skipping=()):
 @pytest.mark.parametrize(
     ("name", "servers", "devices", "skipping"),
     [
-        *((name, 2, 2, (0, 1)) for name in ("gossip", "compressed_ddp", "slow_link", "pooled")),
+        *((name, 2, 2, (0, 1)) for name in ("gossip", "fast_gossip", "compressed_ddp", "slow_link", "pooled")),
         *((name, 3, 2, (0, 1, 3)) for name in ("gossip", "compressed_ddp", "slow_link by nccl", "pooled by nccl")),
         ("compressed_ddp", 2, 2, ()),
         ("compressed_ddp", 3, 2, ()),

@@ -31,7 +31,7 @@ MOVE_BY_DEFINITION = {"fsgld", "dprox_sgt", "drcgd", "riemannian_tracking"}
 """Noise, a penalty and a retraction are a part of these methods' objective, as weight decay is."""
 REFUSE_MASKS = {
     "isoloco", "l_greco", "powersgd", "drive", "sign_sgd", "efficient_adam", "demo", "dion",
-    "choco_sgd", "deep_squeeze", "moniqua", "beer", "sketched", "fedzip", "sparseloco", "pooled",
+    "fast_gossip", "choco_sgd", "deep_squeeze", "moniqua", "beer", "sketched", "fedzip", "sparseloco", "pooled",
 }  # fmt: skip
 NAMES = [name for name in plans.__all__ if name not in OTHER_MODELS | MOVE_BY_DEFINITION]
 

@@ -68,6 +68,7 @@ PLANS = {
     "quasi_global": plans.qg_dsgdm(Lazy(Ring())),
     "decentlam": plans.decentlam(Lazy(Ring())),
     "by_edge": plans.gossip(Thinned(Ring(), 0.6), Int8()),
+    "fast_gossip": plans.fast_gossip(order="awc", sync_every=4),
     "deep_squeeze": plans.deep_squeeze(Lazy(Ring())),
     "robust": plans.robust_tracking(Lazy(Ring()), GaussianNoise(0.01)),
     "sam": plans.dfedsam(Lazy(Ring()), 2, rounds=2),

@@ -24,6 +24,7 @@ METHODS = {
     "compressed_ddp": dopt.CompressedDDPStrategy,
     "powersgd": lambda **options: dopt.CompressedDDPStrategy(dopt.compress.LowRank(2), **options),
     "gossip": dopt.GossipStrategy,
+    "fast_gossip": dopt.FastGossipStrategy,
     "gossip_int8": lambda **options: dopt.GossipStrategy(codec="int8", **options),
     "slow_link": lambda **options: dopt.SlowLinkStrategy(4, **options),
     "pooled": lambda **options: dopt.PooledStrategy(4, lr=0.002, **options),

@@ -3,7 +3,7 @@
 from lightning_dopt.compress.memory.base import Memory, as_compressor
 from lightning_dopt.compress.memory.diana import DIANA
 from lightning_dopt.compress.memory.error_feedback import EF21, EControl, ErrorFeedback
-from lightning_dopt.compress.memory.gossip import DeepSqueeze, Difference, MoniQua
+from lightning_dopt.compress.memory.gossip import DeepSqueeze, Difference, MoniQua, Rounded
 from lightning_dopt.compress.memory.inexact import Averaged, Direct
 from lightning_dopt.compress.memory.momentum import DGC, GMF, DecoupledMomentum
 
@@ -21,5 +21,6 @@ __all__ = [
     "ErrorFeedback",
     "Memory",
     "MoniQua",
+    "Rounded",
     "as_compressor",
 ]

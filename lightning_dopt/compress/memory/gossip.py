@@ -12,6 +12,7 @@ from lightning_dopt._utils.checks import check_float
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory.base import Memory
 from lightning_dopt.compress.modulo import Modulo, check_bits
+from lightning_dopt.compress.quantize import Int8
 
 
 class Difference(Memory):
@@ -96,6 +97,39 @@ class DeepSqueeze(Memory):
     def received(self, mixed: Tensor, own: Tensor, signal: Tensor, state: dict[str, Tensor]) -> Tensor:
         """``x + eta (mixed - c)``."""
         return mixed.sub_(own).mul_(self.eta).add_(signal)
+
+
+class Rounded(Memory):
+    """Gossip on rounded weights, without any state: ``c = C(x)``, result ``x + sum_j W_ij c_j - c_i``.
+
+    Wherever ``W`` preserves the mean of the weights, so does this rule, since no rounding error stays in that mean. Replicas
+    come only as close as the codec resolves, so it suits eight bits or more. The topology may change from round to round.
+
+    Args:
+        codec: a fine quantizer; ``None`` means ``Int8()``.
+
+    Raises:
+        ValueError: ``codec`` is not a compressor.
+    """
+
+    keys = ()
+    codes_values = True
+    tolerates_loss = True
+    needs_sum = True
+
+    def __init__(self, codec: Compressor | None = None) -> None:
+        super().__init__(codec or Int8())
+
+    def load(self, signal: Tensor, state: dict[str, Tensor]) -> Tensor:
+        """``x``."""
+        return signal.clone()
+
+    def sent(self, own: Tensor, state: dict[str, Tensor]) -> None:
+        """Do nothing: there is no state."""
+
+    def received(self, mixed: Tensor, own: Tensor, signal: Tensor, state: dict[str, Tensor]) -> Tensor:
+        """``x + mixed - c``."""
+        return mixed.sub_(own).add_(signal)
 
 
 class MoniQua(Memory):

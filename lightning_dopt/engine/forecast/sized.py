@@ -24,7 +24,7 @@ from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.link_fitter import LinkFitter
-from lightning_dopt.engine.placement import state_bytes
+from lightning_dopt.engine.placement import replica_step_bytes, state_bytes
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.flat.slots import FlatGradients, Handover, Lane
@@ -385,6 +385,7 @@ class SizedEngine(Engine):
         used = {
             "gradient copy": self._copies,
             "corrections": sum(_size(c.state()) + sum(_size(t) for t in c.scratch()) for c in self._bound),
+            "outer step": replica_step_bytes(self.plan, self.parameters),
             "buffer message": _size(self.buffers.lane.live),
             "tracker copy": self._trackers(),
         }

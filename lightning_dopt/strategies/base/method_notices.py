@@ -76,7 +76,9 @@ def notice(engine: Engine, rung: Rung | None = None) -> str:
         options = ", ".join(f"{option}={value}" for option, value in rung.options.items())
         parts.append(f"{rung} fit the link and the device at step {engine.step}; to pin them give {options}")
     parts.append(engine.traits.tables.notice)
-    if is_gossip(engine.plan):
+    if engine.plan.outer_step:
+        name = "fast_gossip"
+    elif is_gossip(engine.plan):
         name = "gossip"
         parts.append(_advice_on_rate(engine))
     text = "; ".join(filter(None, parts))

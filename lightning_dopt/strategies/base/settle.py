@@ -248,6 +248,8 @@ def _overlapped(plan: Plan) -> Plan:
     """Return plain gossip with the order ``"awc"``. A correction needs the order that it has."""
     if plan.corrections:
         return plan
-    *others, mixing = map(copy.copy, plan)
-    mixing.apply = Blocking(order="awc")
-    return plan._with(syncs=[*others, mixing])
+    syncs = [copy.copy(sync) for sync in plan]
+    for sync in syncs:
+        if sync.what.slot == "parameters":
+            sync.apply = Blocking(order="awc")
+    return plan._with(syncs=syncs)

@@ -20,8 +20,11 @@ if TYPE_CHECKING:
 def given_by(strategy: ReplicaStrategy) -> Given:
     """Return the user's plan, and what this run may fill in."""
     given = strategy._replicas.given(strategy.plan)
-    if not strategy._takes_within or strategy.may_miss_ranks:
+    if not strategy._takes_within or strategy.pace is not None or strategy.leave_out:
         return Given(given.plan)
+    if strategy.may_miss_ranks:
+        # Each rank is a replica, but gossip without a given topology or order still overlaps.
+        return Given(given.plan, overlaps=given.overlaps and given.keeps_order)
     callbacks = () if strategy.lightning_module is None else strategy._trainer.callbacks
     if any(getattr(callback, "needs_single_ranks", False) for callback in callbacks):
         return replace(given, within=1)

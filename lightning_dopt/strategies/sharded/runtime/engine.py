@@ -212,6 +212,8 @@ def check_shards(plan: Plan, nodes: int) -> None:
         ValueError: the plan needs whole parameters, an agreement between different shards, or another number of nodes.
     """
     plan.check(nodes)
+    if plan.outer_step:
+        raise RefusalError("outer_step=True: needs whole matrices, but each rank has a shard only; use slow_link")
     for correction in plan.corrections:
         if not correction.sharded:
             raise RefusalError(f"{correction!r}: needs whole parameters, but between nodes each rank has a shard only")

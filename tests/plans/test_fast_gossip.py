@@ -1,0 +1,105 @@
+"""Each part of ``fast_gossip`` equals something simpler, and the whole survives a resume and a death."""
+
+import copy
+
+import pytest
+import torch
+
+import lightning_dopt as dopt
+from lightning_dopt import plans
+from lightning_dopt.engine.simulate import Simulation
+from lightning_dopt.outer import BoundedNesterov
+from lightning_dopt.topology import RoundRobin
+
+SHAPES = {"a": (16, 24), "b": (24, 16), "c": (8, 48), "d": (384,)}
+
+
+def drawn(seed):
+    generator = torch.Generator().manual_seed(seed)
+    return {name: torch.randn(shape, generator=generator) for name, shape in SHAPES.items()}
+
+
+def noise(rank, weights, step):
+    """These gradients do not depend on the weights, so mixing cannot change a replica's progress."""
+    for name, gradient in drawn(1000 * rank + step).items():
+        weights[name].grad = gradient + 0.3
+
+
+def adam(weights):
+    return torch.optim.Adam(weights, 0.003)
+
+
+def simulation(plan, n=4, init=lambda rank: drawn(0), backward=noise, **options):
+    return Simulation(plan, n, init, backward, adam, **options)
+
+
+def weights_of(run):
+    return torch.cat([run.stacked(name).flatten(1) for name in SHAPES], 1)
+
+
+@pytest.mark.parametrize("order", ["atc", "awc"])
+@pytest.mark.parametrize(("n", "sync_every"), [(2, 1), (4, 4), (5, 1)])
+def test_exchanges_keep_the_mean_and_bring_replicas_together(n, sync_every, order):
+    run = simulation(plans.fast_gossip(order=order, sync_every=sync_every), n, drawn, lambda *_: None)
+    mean, distance = weights_of(run).mean(0), run.distance()
+    run.run(24)
+    torch.testing.assert_close(weights_of(run).mean(0), mean, rtol=0, atol=2e-6)
+    assert run.distance() < 0.01 * distance
+
+
+def test_with_a_lossless_codec_the_rounding_rule_is_gossip():
+    rounded, plain = (simulation(plans.gossip(codec=c)).run(9) for c in (dopt.compress.Rounded(dopt.Identity()), None))
+    torch.testing.assert_close(weights_of(rounded), weights_of(plain))
+
+
+@pytest.mark.parametrize("sync_every", [1, 4])
+@pytest.mark.parametrize("order", ["atc", "cta", "awc"])
+def test_the_mean_takes_the_outer_steps_of_slow_link(order, sync_every):
+    """Both shape each replica's change, and the rest of the outer step is linear."""
+    rounds = dopt.Sync(dopt.Every(4), outer=BoundedNesterov(control_variates=False), isotropic=True)
+    expected = simulation(dopt.Plan([rounds])).run(40)
+    found = simulation(plans.fast_gossip(order=order, sync_every=sync_every)).run(40)
+    torch.testing.assert_close(weights_of(found).mean(0), weights_of(expected)[0], rtol=0, atol=2e-4)
+
+
+def test_a_quarter_travels_in_each_step():
+    run = simulation(plans.fast_gossip(sync_every=4)).run(4)
+    before = run.bytes[0]
+    assert [run.run(1).bytes[0] - before for _ in range(4)] == [k * (384 + 8) for k in (1, 2, 3, 4)]
+
+
+def test_a_write_is_kept_and_not_amplified():
+    def shifts(rank, weights, step):
+        noise(rank, weights, step)
+        if step == 6:
+            weights["a"].data.add_(1.0)
+
+    written, plain = (simulation(plans.fast_gossip(), backward=each).run(16) for each in (shifts, noise))
+    torch.testing.assert_close(written.stacked("a").mean(0), plain.stacked("a").mean(0) + 1, rtol=0, atol=1e-4)
+
+
+def test_a_save_between_two_outer_steps_resumes_bit_for_bit():
+    whole = simulation(plans.fast_gossip()).run(14)
+    resumed = simulation(plans.fast_gossip()).run(10)
+    for engine in resumed.engines:
+        state = copy.deepcopy(engine.state_dict())
+        engine.take_rules(engine.rules, engine.plan)
+        engine.load_state_dict(state)
+    assert torch.equal(weights_of(resumed.run(4)), weights_of(whole))
+
+
+def test_the_name_is_two_options_of_gossip():
+    assert dopt.FastGossipStrategy().plan == dopt.GossipStrategy(codec="rounded", outer_step=True).plan
+    assert dopt.FastGossipStrategy().plan == plans.fast_gossip()
+    with pytest.raises(ValueError, match="outer_step=True: needs gossip without a correction"):
+        dopt.GossipStrategy(correction="gradient_tracking", outer_step=True)
+
+
+@pytest.mark.parametrize("strategy", [dopt.GossipStrategy, dopt.FastGossipStrategy])
+@pytest.mark.parametrize("n", [3, 4, 5])
+def test_one_option_lets_the_others_agree_without_any_rank(strategy, n):
+    plan = strategy(on_lost_peer="continue").plan
+    assert plan == strategy(patience=0.5).plan == strategy(RoundRobin()).plan
+    for dead in range(1, n):
+        run = simulation(plan, n, drawn, lambda *_: None, on_lost_peer="continue").kill(dead).run(16)
+        assert run.distance() < 0.05 * simulation(plan, n, drawn).distance(), dead
