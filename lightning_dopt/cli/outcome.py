@@ -15,8 +15,16 @@ from lightning_dopt.callbacks import RestartPoints
 from lightning_dopt.callbacks.run_state import Traffic, last_step, seconds_allowed
 from lightning_dopt.callbacks.run_status import last_reading
 from lightning_dopt.checkpoints.rank_files import mark_unfinished
+from lightning_dopt.cli.hints import is_of_recipe
 from lightning_dopt.cli.run_log import RunLog
-from lightning_dopt.lightning import Callback, EarlyStopping, LightningModule, SIGTERMException, rank_zero_info
+from lightning_dopt.lightning import (
+    Callback,
+    EarlyStopping,
+    LightningModule,
+    ModelCheckpoint,
+    SIGTERMException,
+    rank_zero_info,
+)
 from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.link import LinkRounds, link_of
 from lightning_dopt_command import atomic, overview
@@ -78,6 +86,14 @@ class Outcome(Callback):
         """Let ``dopt export`` tell an unfinished run also under Lightning's own strategies."""
         mark_unfinished(checkpoint, pl_module)
 
+    def on_train_end(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Save a recipe's model if its run has ended before the first validation, which Lightning's callback waits for."""
+        saver = trainer.checkpoint_callback
+        waits = type(saver) is ModelCheckpoint and saver.save_top_k != 0
+        has_saved = self._saved is not None and self._saved.step != self._first_step
+        if is_of_recipe(pl_module) and waits and not has_saved and not trainer.fast_dev_run:
+            trainer.save_checkpoint(os.path.join(saver.dirpath, f"step={trainer.global_step}.ckpt"))
+
     def teardown(self, trainer: Any, pl_module: LightningModule, stage: str) -> None:
         """Print how a fit without an error has ended. With spawned ranks only they know."""
         step = trainer.global_step
@@ -88,6 +104,8 @@ class Outcome(Callback):
         if not trainer.should_stop or step == last_step(trainer, self._link):
             finished = f"Finished at step {step}, after {as_clock(self._log.elapsed)}"
             head = finished if trained else f"Nothing left to train at step {step}"
+            if step and not trained:
+                next_steps["train on"] = self._resume(trainer, *_twice_as_long(trainer))
         elif seconds_allowed(trainer) == 0:  # Lightning counts this time over resumed runs
             head = f"Stopped by max_time {self._position(trainer)}"
             next_steps["resume"] = self._resume(trainer, "--trainer.max_time", "null")
@@ -195,6 +213,16 @@ class Outcome(Callback):
         words = _without_ckpt_path(self._command) if "--ckpt_path" in options else self._command
         where = "   # on every machine, started as before" if trainer.num_nodes > 1 else ""
         return terminal.join([*words, *options]) + where
+
+
+def _twice_as_long(trainer: Any) -> list[str]:
+    """Return options that double each limit of a finished run."""
+    options = []
+    for name, reached in (("max_epochs", trainer.current_epoch), ("max_steps", trainer.global_step)):
+        limit = getattr(trainer, name) or -1
+        if limit > 0:
+            options += [f"--trainer.{name}", str(2 * max(limit, reached))]
+    return options
 
 
 def _lost_patience(trainer: Any) -> bool:

@@ -43,7 +43,9 @@ class RunLog(Callback):
         return self._before + (0.0 if self._started is None else time.monotonic() - self._started)
 
     def on_save_checkpoint(self, trainer: Any, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Save the time and the last validation."""
+        """Save the time and the last validation, which the module may have repeated for its final model."""
+        if self.validation is not None and self.validation["step"] == trainer.global_step:
+            self._keep_validation(trainer, trainer.global_step)
         checkpoint[_KEY] = {
             "elapsed_s": self.elapsed,
             "validation": self.validation,
