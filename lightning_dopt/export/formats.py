@@ -171,7 +171,8 @@ def _timm(state: State, about: Mapping[str, Any], folder: Path) -> str:
         "label_names": list(about["label_names"]),
         "model_args": arguments,
         "pretrained_cfg": settings,
-        **({"bits": about["bits"]} if "bits" in about else {}),  # timm refuses other keys in pretrained_cfg
+        # timm refuses other keys in pretrained_cfg.
+        **{key: about[key] for key in ("bits", "lightning_dopt.data_rules") if key in about},
     }
     (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
     if not in_checkpoints.can_merge(converted):

@@ -216,6 +216,11 @@ def resume_from(trainer: Any, checkpoint: dict[str, Any]) -> None:
     trainer._checkpoint_connector._loaded_checkpoint = checkpoint
 
 
+def forget_training_loader(trainer: Any) -> None:
+    """Let a fit ask for its loader again. ``estimated_stepping_batches`` may have made it before a checkpoint was loaded."""
+    trainer.fit_loop._combined_loader = None
+
+
 def release_loaded_weights(trainer: Any) -> None:
     """Free the weights of a checkpoint that module and callbacks have loaded; Lightning keeps them until training begins.
 

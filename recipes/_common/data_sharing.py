@@ -139,12 +139,14 @@ class Shares:
         trainer: The attached Trainer.
         fingerprint: A hash of this rank's samples.
         size: The number of this rank's samples.
+        at_random: Draw the shares, so that the order of the samples does not decide what a rank learns. Otherwise the
+            replicas take turns.
 
     Raises:
         InputError: ranks that must read the same batches, such as the stages of a pipeline, hold different samples.
     """
 
-    def __init__(self, trainer: Trainer | None, fingerprint: str, size: int) -> None:
+    def __init__(self, trainer: Trainer | None, fingerprint: str, size: int, *, at_random: bool = False) -> None:
         self.replica, self.replicas = replica_of(trainer)
         data_of_replica: dict[int, tuple[str, int]] = {}
         for rank, (replica, data) in enumerate(gather(trainer, (self.replica, (fingerprint, size)))):
@@ -155,7 +157,10 @@ class Shares:
                 )
         with_same_data = [replica for replica, data in sorted(data_of_replica.items()) if data == (fingerprint, size)]
         self.size = size
-        self.own = torch.arange(size)[with_same_data.index(self.replica) :: len(with_same_data)]
+        order = torch.arange(size)
+        if at_random:  # ranks may have different seeds, and must draw alike
+            order = torch.randperm(size, generator=torch.Generator().manual_seed(size))
+        self.own = order[with_same_data.index(self.replica) :: len(with_same_data)].sort().values
         """The indices that this rank reads; none if there are fewer samples than replicas that hold them."""
         self.readers = Counter(data_of_replica.values())
         """For each distinct data set, as ``(fingerprint, size)``, the number of replicas that hold it."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 from lightning_dopt.errors import RefusalError
@@ -56,6 +56,27 @@ def in_order(classes: Collection[str]) -> list[str]:
     """Sort classes, by their values if all are numbers."""
     is_numbered = all(re.fullmatch(r"-?\d+", label) for label in classes)
     return sorted(classes, key=(lambda label: (int(label), label)) if is_numbered else None)
+
+
+def common_order(declared: Iterable[Sequence[str]]) -> list[str]:
+    """Return the classes as the files or ranks that declare any have numbered them; none if they disagree."""
+    orders = {tuple(names) for names in declared if names}
+    return list(orders.pop()) if len(orders) == 1 else []
+
+
+def as_declared(found: Collection[str], declared: Sequence[str], ignored: Collection[str]) -> list[str]:
+    """Return the declared classes, spelled as they were found; none unless they include all that were found."""
+    spelling = {label_name(name): name for name in found}
+    skipped = {"", *map(label_name, ignored)} - spelling.keys()
+    classes = [spelling.get(name, name) for name in dict.fromkeys(map(label_name, declared)) if name not in skipped]
+    return classes if set(found) <= set(classes) else []
+
+
+def doubts_about_absent(classes: Sequence[str], trained: Collection[str]) -> list[str]:
+    """Name the declared classes that nothing is trained on."""
+    absent = [repr(name) for name in classes if name not in trained]
+    doubt = f"the data set declares the class(es) {listed(absent)}, of which training has no example"
+    return [f"{doubt}; list the wanted ones in --data.classes, on all machines"] if absent else []
 
 
 def doubts(classes: Sequence[str]) -> list[str]:

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from .._common.errors import InputError
 from .._common.labels import doubts as label_doubts
-from .._common.labels import label_name
+from .._common.labels import doubts_about_absent, in_order, label_name
 from .._common.wording import listed
-from .images import Picture
+from .images import Picture, counts_of
 
 _FAR = 0.15
 """The share of its images by which a rank may differ from the mean of all ranks."""
@@ -31,7 +31,7 @@ class RankClasses(NamedTuple):
     @classmethod
     def of(cls, splits: Mapping[str, Sequence[Picture]], given: list[str] | None, by_folders: bool) -> RankClasses:
         """Collect the classes of some images."""
-        train, val, test = (sorted({picture.label for picture in splits[name]}) for name in ("train", "val", "test"))
+        train, val, test = (list(counts_of(splits[name])) for name in ("train", "val", "test"))
         inner = set()
         if by_folders and len({*train, *val, *test}) == 1:
             paths = (picture.name.split("/") for pictures in splits.values() for picture in pictures)
@@ -44,12 +44,13 @@ class RankClasses(NamedTuple):
         return {*self.train, *self.val, *self.test}
 
 
-def agree(ranks: Sequence[RankClasses], trains: bool) -> tuple[list[str], list[str]]:
+def agree(ranks: Sequence[RankClasses], trains: bool, declared: list[str]) -> tuple[list[str], list[str]]:
     """Return the classes of all ranks, and doubts about them.
 
     Args:
         ranks: The classes of each rank.
         trains: The classes are for training, so each needs images for that.
+        declared: All classes as the data set numbers them, if it does.
 
     Raises:
         InputError: the classes cannot be what is meant.
@@ -65,7 +66,7 @@ def agree(ranks: Sequence[RankClasses], trains: bool) -> tuple[list[str], list[s
             )
     trained = {label for own in ranks for label in own.train} if trains else everywhere
     untrained = sorted({label for own in ranks for label in own.val} - trained)
-    tested = sorted(everywhere - trained - {*untrained, *(given or ())})
+    tested = sorted(everywhere - trained - {*untrained, *(given or declared)})
     doubts = (
         [f"only testing has the class(es) {listed(map(repr, tested))}: the model will not know them"] if tested else []
     )
@@ -83,13 +84,14 @@ def agree(ranks: Sequence[RankClasses], trains: bool) -> tuple[list[str], list[s
         if not any({other, label} <= own.labels for own in ranks):
             raise InputError(f"ranks spell a class {other!r} and {label!r}: rename one, or list both in --data.classes")
         doubts.append(f"{other!r} and {label!r} are two classes; if that is intended, set --data.classes")
-    if untrained:
+    if untrained and not declared:
         near = spelled.get(_plain(untrained[0]))
         advice = f"training spells it {near!r}; rename one" if near else "sort its images into the classes of training"
         raise InputError(f"only validation has the class {untrained[0]!r}: {advice}")
     if trains:
         doubts += [f"{doubt}; if that is intended, set --data.classes" for doubt in label_doubts(sorted(trained))]
-    return sorted(trained), doubts
+        doubts += doubts_about_absent(declared, trained)
+    return declared or in_order(trained), doubts
 
 
 def shares_differ(ranks: Sequence[Mapping[str, int]]) -> bool:

@@ -29,6 +29,7 @@ from .._common.errors import InputError
 from .._common.length import AVERAGING
 from .._common.loss_log import log_loss
 from .._common.rates import planned_factor, rate_factor
+from .._earlier.runs import mark_of
 from ..llm.precision import Bfloat16
 from ..predictions import Inputs
 from . import network, optimizers, speed
@@ -393,7 +394,7 @@ class Finetune(Classifier):
         options = _options(self.hparams) | {"freeze_statistics": bool(self.freeze_statistics)}
         base = self.model.pretrained_cfg.get("hf_hub_id") or self.name  # type: ignore[union-attr, operator]
         card = self._card("image-classification", base if self.pretrained else None, options)
-        checkpoint[KEY] = self._description() | {"card": card}
+        checkpoint[KEY] = self._description() | {"card": card} | mark_of(self._trainer)
         if converted := conversions(self):
             checkpoint[KEY]["low_rank"] = converted
         checkpoint[_FROZEN] = bool(self.freeze_statistics)

@@ -6,27 +6,27 @@ import hashlib
 import os
 import unicodedata
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import suffix, walk
 
+from .._common.data_sets import layouts
 from .._common.labels import label_name
-from .._common.splits import split_of, split_of_path
+from .._common.splits import split_of_path
 from .._common.wording import listed
-from . import layouts
-from .holdout import hold_out
-from .images import PackedImages, Picture, hash_of, select
+from .images import PackedImages, Picture, counts_of, has_label, hash_of, select
 from .labels import Finder, LabelTable, Row, tables_among
-from .reading import FULL_BITS, LOOK, SUFFIXES, Look, look, read
+from .masks import doubts_about_masks
+from .reading import FULL_BITS, LOOK, Look, is_image, look, read
 
-__all__ = ["Folder", "Picture", "examine", "fingerprint", "hold_out", "read", "scan"]
+__all__ = ["Folder", "Picture", "examine", "fingerprint", "read", "scan"]
 
 _SAMPLE = 100
 """About so many images stand for all, where reading all would take too long."""
@@ -50,8 +50,10 @@ class Folder:
     """The tables or shards with their columns, in words."""
     looks: np.ndarray = field(default_factory=lambda: np.zeros(0, LOOK))
     """The kind of each image."""
-    name_of_look: Callable[[int], str] = str
-    """Names the image at a place of ``looks``."""
+    looked_at: Sequence[Picture] = ()
+    """The image at each place of ``looks``."""
+    declared: list[str] = field(default_factory=list)
+    """All classes as the data set numbers them, if it does."""
     doubts: list[str] = field(default_factory=list)
     """What may not be meant."""
     left_out: dict[str, list[str]] = field(default_factory=dict)
@@ -61,12 +63,21 @@ class Folder:
         """Note a file that is not used."""
         self.left_out.setdefault(reason, []).append(str(file))
 
+    def labels(self) -> set[str]:
+        """Return the labels of all splits."""
+        return {label for images in self.splits.values() for label in counts_of(images)}
+
+    def refuse_empty(self, message: str) -> None:
+        """Raise an error that says what was left out, if no image remains."""
+        if not any(self.splits.values()):
+            causes = (f"{len(files):,} file(s) {why}, such as {files[0]}" for why, files in self.left_out.items())
+            raise RefusalError("; ".join([message, *causes]))
+
     def skip_labels(self, labels: Sequence[str], reason: str = "with a label of --data.ignore_labels") -> None:
         """Leave out the images with these labels."""
         skipped = set(map(label_name, labels))
         for split, images in self.splits.items() if skipped else ():
-            names = {label for label in {image.label for image in images} if label_name(label) in skipped}
-            chosen = np.fromiter((image.label in names for image in images), bool, len(images))
+            chosen = has_label(images, lambda label: label_name(label) in skipped)
             for image in select(images, chosen):
                 self.leave_out(reason, image.file)
             self.splits[split] = select(images, ~chosen)
@@ -74,7 +85,7 @@ class Folder:
     def unify_labels(self, given: Sequence[str]) -> None:
         """Give one name to the labels of tables that mean one class, such as ``1`` and ``1.0``, unless each is ``given``."""
         spellings = defaultdict(list)
-        for label in sorted({image.label for images in self.splits.values() for image in images}.difference(given)):
+        for label in sorted(self.labels().difference(given)):
             spellings[label_name(label)].append(label)
         chosen = {name: own[0] if len(own) == 1 else name for name, own in spellings.items()}
         chosen |= {label_name(label): label for label in given}
@@ -91,18 +102,20 @@ class Folder:
         self.splits = {"train": [], "val": [], "test": tested}
 
 
-def scan(
-    root: Path, labels: str | None = None, columns: Sequence[str] | None = None, classes: Sequence[str] = ()
-) -> Folder:
+class Rules(NamedTuple):
+    """The options that decide the classes in a folder."""
+
+    labels: str | None = None
+    """A table with files and classes."""
+    columns: Sequence[str] | None = None
+    """The names of these two columns; ``None`` recognizes the usual ones."""
+    classes: Sequence[str] = ()
+    """Names of folders that are classes, although they look like splits."""
+    ignored: Sequence[str] = ()
+
+
+def scan(root: Path, rules: Rules) -> Folder:
     """List the images of a folder.
-
-    Their classes are those of ``labels``, else those of their folders. If these name fewer than two, tables in the folder do.
-
-    Args:
-        root: The folder.
-        labels: A table with files and classes.
-        columns: The names of these two columns; ``None`` recognizes the usual ones.
-        classes: Names of folders that are classes, although they look like splits.
 
     Raises:
         ValueError: no such folder, no image with a class, or a table that cannot be used.
@@ -110,73 +123,81 @@ def scan(
     if not root.is_dir():
         cause = "not a folder, a parquet file or a tar shard" if root.exists() else "no such folder"
         raise RefusalError(f"--data.path {root}: {cause}")
-    files, others = {}, []
-    for file in walk(root):
-        if file.suffix.lower() in SUFFIXES:
-            files[_name(file, root)] = file
-        else:
-            others.append(file)
-    places = layouts.places([name.split("/")[:-1] for name in files], classes)
-    metadata = [file for file in others if file.stem.lower() == "metadata" and suffix(file) in (".jsonl", ".parquet")]
-    tables = tables_among(sorted({*metadata, *(file for file in others if _is_near(file, root))}), columns)
-    has_classes = len({label for split, label in places if split == "train"} - {None}) > 1
+    files = {_name(file, root): file for file in walk(root)}
+    names = [name for name, file in files.items() if is_image(file.suffix)]
+    others = {file: name for name, file in files.items() if not is_image(file.suffix)}
     folder = Folder()
-    if labels is not None:
-        folder.tables = [LabelTable(Path(labels).expanduser(), columns)]
-    elif columns is not None and not tables:
-        raise RefusalError(f"--data.columns={list(columns)}: no table in {root} has them; name one with --data.labels")
-    elif columns is not None or not has_classes:
-        folder.tables = tables
-        # These files are meant to have the labels, so their faults are reported.
-        for file in sorted(set(metadata).difference(table.file for table in tables)):
-            if not tables or split_of_path(file.relative_to(root).parts[:-1]) != "test":
-                LabelTable(file, columns)
-    if folder.tables:
-        _by_tables(folder, root, files)
-        folder.classes_from = listed(f"{table.file} ({', '.join(table.used)})" for table in folder.tables)
-    else:
-        _by_folders(folder, files, places, classes)
-    used = {table.file.resolve() for table in folder.tables}
-    with_labels = {table.file for table in tables}
-    for file in (file for file in others if file.resolve() not in used):
-        folder.leave_out("with labels (--data.labels)" if file in with_labels else "without an image extension", file)
+    for name, (split, label) in zip(names, places_of(folder, root, names, others, rules), strict=True):
+        if label is None:
+            reason = "without a class in a table" if folder.tables else "outside the folders of the classes"
+            folder.leave_out(reason, files[name])
+        else:
+            folder.splits[split].append(Picture(label, name, str(files[name])))
     for pictures in folder.splits.values():
         pictures.sort()
-    _refuse_empty(folder, root)
+    folder.refuse_empty(
+        f"--data.path {root}: no images in subfolders of classes, such as {root / 'cat' / '1.jpg'}, or with a class in "
+        "a table (--data.labels), and no parquet files or tar shards"
+    )
     return folder
 
 
-def _is_near(file: Path, root: Path) -> bool:
-    return len(file.relative_to(root).parts) <= 2
+def places_of(
+    folder: Folder, root: Path, names: Sequence[str], others: Mapping[Path, str], rules: Rules, depth: int = 0
+) -> list[layouts.Place]:
+    """Return the split and the class of each image in a folder or its archive, below the first ``depth`` folders.
+
+    The classes are those of the given table, else those of the folders. If these name fewer than two, tables among the
+    ``others`` do, which are files with their paths below the root.
+    """
+    labels, columns, classes, ignored = rules
+    by_folder = layouts.places({name.rpartition("/")[0] for name in names}, classes, depth)
+    # img2dataset numbers its folders, and writes a table next to each.
+    numbered = {
+        file for file, name in others.items() if file.stem.isdigit() and name.removesuffix(".parquet") in by_folder
+    }
+    metadata = {file for file in others if file.stem.lower() == "metadata" and suffix(file) in (".jsonl", ".parquet")}
+    near = tables_among(sorted(metadata | {file for file in others if others[file].count("/") <= depth + 1}), columns)
+    has_classes = len({label for split, label in by_folder.values() if split == "train"} - {None}) > 1
+    tables = []
+    if labels is not None:
+        tables = [LabelTable(Path(labels).expanduser(), columns)]
+    elif columns is not None and not near:
+        raise RefusalError(f"--data.columns={list(columns)}: no table in {root} has them; name one with --data.labels")
+    elif columns is not None or not has_classes or {file.stem for file in numbered} - {*classes}:
+        tables = near
+        # These files are meant to have the labels, so their faults are reported.
+        for file in sorted((metadata | numbered).difference(table.file for table in near)):
+            if not near or split_of_path(others[file].split("/")[:-1]) != "test":
+                LabelTable(file, columns)
+    if tables:
+        places = _by_tables(folder, tables, names, others)
+        folder.tables += tables
+        folder.classes_from = listed(f"{table.file} ({', '.join(table.used)})" for table in folder.tables)
+    else:
+        places = [by_folder[name.rpartition("/")[0]] for name in names]
+        folder.doubts += layouts.doubts_about_splits(by_folder, classes, depth)
+    used = {table.file.resolve() for table in tables}
+    reasons = {table.file: "with labels (--data.labels)" for table in near}
+    for file in (file for file in others if not used or file.resolve() not in used):
+        folder.leave_out(reasons.get(file, "without an image extension"), root / others[file])
+    kept = [name for name, (_, label) in zip(names, places, strict=True) if label and label not in ignored]
+    folder.doubts += doubts_about_masks(root, kept)
+    return places
 
 
 def _name(path: Path, root: Path) -> str:
     return unicodedata.normalize("NFC", path.relative_to(root).as_posix())  # macOS stores accents apart
 
 
-def _by_folders(
-    folder: Folder, files: Mapping[str, Path], places: Sequence[layouts.Place], classes: Sequence[str]
-) -> None:
-    for (name, file), (split, label) in zip(files.items(), places, strict=True):
-        if label is None:
-            folder.leave_out("outside the folders of the classes", file)
-        else:
-            folder.splits[split].append(Picture(label, name, str(file)))
-    tops = {picture.label for picture in folder.splits["train"] if picture.name.startswith(f"{picture.label}/")}
-    for top in sorted(tops.difference(classes)):
-        if split_of(top, alone=True) and not any(name.startswith(f"{top}/{top}/") for name in files):
-            folder.doubts.append(
-                f"the folder {top!r} is treated as a class, not a split; if that is intended, set --data.classes"
-            )
-
-
-def _by_tables(folder: Folder, root: Path, files: Mapping[str, Path]) -> None:
-    finder = Finder(list(files))
+def _by_tables(
+    folder: Folder, tables: Sequence[LabelTable], names: Sequence[str], others: Mapping[Path, str]
+) -> list[layouts.Place]:
+    finder = Finder(names)
     found: dict[str, Row] = {}
-    for table in folder.tables:
-        place = _name(table.file.parent, root) if table.file.is_relative_to(root) else ""
+    for table in tables:
         for row in table.rows():
-            name = finder.find(row, place)
+            name = finder.find(row, others.get(table.file, "").rpartition("/")[0])
             if name is None:
                 folder.leave_out("that are listed in a table but do not exist", f"{row.file} ({row.place})")
             elif row.label:
@@ -186,21 +207,8 @@ def _by_tables(folder: Folder, root: Path, files: Mapping[str, Path]) -> None:
                 found[name] = row if row.split else first
         if table.unused:
             folder.doubts.append(f"{table.file}: unused columns: {listed(map(repr, table.unused))}")
-    for name, file in files.items():
-        if name in found:
-            split = found[name].split or split_of_path(name.split("/")[:-1], alone=True) or "train"
-            folder.splits[split].append(Picture(found[name].label, name, str(file)))
-        else:
-            folder.leave_out("without a class in a table", file)
-
-
-def _refuse_empty(folder: Folder, root: Path) -> None:
-    if not any(folder.splits.values()):
-        others = "".join(f"; {len(files)} file(s) {why}, such as {files[0]}" for why, files in folder.left_out.items())
-        raise RefusalError(
-            f"--data.path {root}: no images in subfolders of classes, such as {root / 'cat' / '1.jpg'}, or with a class in "
-            f"a table (--data.labels), and no parquet files or tar shards{others}"
-        )
+    splits = {name: row.split or split_of_path(name.split("/")[:-1], alone=True) for name, row in found.items()}
+    return [(splits.get(name) or "train", found[name].label if name in found else None) for name in names]
 
 
 def examine(folder: Folder, root: Path, check: bool, bits: int | None = None) -> None:
@@ -232,9 +240,9 @@ def examine(folder: Folder, root: Path, check: bool, bits: int | None = None) ->
             if isinstance(result, ValueError):
                 folder.leave_out("that cannot be read", result)
         folder.splits = {name: [picture for picture in own if picture in looks] for name, own in folder.splits.items()}
-        _refuse_empty(folder, root)
+        folder.refuse_empty(f"--data.path {root}: no images can be read")
     folder.looks = np.array([tuple(seen) for seen in looks.values()], LOOK)
-    folder.name_of_look = [picture.file for picture in looks].__getitem__
+    folder.looked_at = list(looks)
     note_looks(folder, check, bits)
 
 
@@ -261,7 +269,7 @@ def note_looks(folder: Folder, check: bool, bits: int | None) -> None:
     ]
     for found, what, remedy in kinds:
         if found.sum() * 10 > is_seen.sum():
-            example = folder.name_of_look(int(found.argmax()))
+            example = folder.looked_at[int(found.argmax())].file
             folder.doubts.append(f"{found.sum()} of {is_seen.sum()} images {what}, such as {example}: {remedy}")
 
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import numpy as np
 
-from .images import PackedImages, Picture, hash_of, select
+from .images import PackedImages, Picture, hash_of, labels_of
 
 
-def contents(splits: Mapping[str, Sequence[Picture]]) -> dict[str, np.ndarray]:
-    """Return a number for each image of each split, which is equal for copies. Only files of equal sizes are read."""
+def contents(splits: Mapping[str, Sequence[Picture]], reads_all: bool) -> dict[str, np.ndarray]:
+    """Return the hash of each image. Without ``reads_all``, a size that no other file has stands for it."""
     if packed := {split: own.entries["hash"] for split, own in splits.items() if isinstance(own, PackedImages)}:
         return {split: packed.get(split, np.zeros(0, np.uint64)) for split in splits}
     sizes = {image.file: os.path.getsize(image.file) for own in splits.values() for image in own}
@@ -21,34 +21,26 @@ def contents(splits: Mapping[str, Sequence[Picture]]) -> dict[str, np.ndarray]:
 
     def number(image: Picture) -> int:
         size = sizes[image.file]
-        return size if counts[size] == 1 else hash_of(Path(image.file).read_bytes())
+        return size if counts[size] == 1 and not reads_all else hash_of(Path(image.file).read_bytes())
 
     return {split: np.fromiter(map(number, own), np.uint64, len(own)) for split, own in splits.items()}
 
 
-def hold_out(
-    images: Sequence[Picture], fraction: float, seed: int, content: np.ndarray | None = None
-) -> tuple[Sequence[Picture], Sequence[Picture]]:
-    """Split images into those for training and those of :func:`held_out`."""
-    held = held_out(images, fraction, seed, content)
-    return select(images, ~held), select(images, held)
+def draws(images: Sequence[Picture], content: np.ndarray, seed: int) -> tuple[np.ndarray, np.ndarray]:
+    """Draw a number for each image and for its class, from the :func:`contents` alone: no name or order matters."""
+    of_images = content * np.uint64(hash_of(str(seed).encode()) | 1)
+    names, labels = labels_of(images)
+    of_classes = np.zeros(len(names), np.uint64)
+    np.maximum.at(of_classes, labels, of_images)
+    return of_images, of_classes.argsort(kind="stable").argsort()[labels]
 
 
-def held_out(images: Sequence[Picture], fraction: float, seed: int, content: np.ndarray | None) -> np.ndarray:
-    """Mark a fraction of each class, chosen by the names of the images.
+def held_out(draws: np.ndarray, labels: np.ndarray, fraction: float, content: np.ndarray | None) -> np.ndarray:
+    """Mark a fraction of each class, by the lowest :func:`draws`.
 
-    Each class keeps an image for training. What rounding takes from one class, the next one gives.
-
-    Args:
-        images: Those of the training split.
-        fraction: The share that is held out.
-        seed: Seed of the choice.
-        content: Their :func:`contents`. Copies count as one image, and stay together unless nothing could be held out then.
+    Each class keeps an image for training. What rounding takes from one class, the next one gives. With ``content``, copies
+    count as one image, and stay together unless nothing could be held out then.
     """
-    if not fraction or not images:
-        return np.zeros(len(images), bool)
-    labels = _numbered_labels(images)
-    draws = np.fromiter((hash_of(os.fsencode(f"{seed}/{image.name}")) for image in images), np.uint64, len(images))
     order = np.lexsort((draws, labels))
     if content is not None:
         # The first name stands for its copies, so that an image with many is not likelier to be held out.
@@ -57,7 +49,7 @@ def held_out(images: Sequence[Picture], fraction: float, seed: int, content: np.
         chosen = _first_of_each_class(order[np.isin(order, firsts)], labels, fraction)
         if chosen:
             return np.isin(content, content[chosen])
-    return np.isin(np.arange(len(images)), _first_of_each_class(order, labels, fraction))
+    return np.isin(np.arange(len(draws)), _first_of_each_class(order, labels, fraction))
 
 
 def _first_of_each_class(order: np.ndarray, labels: np.ndarray, fraction: float) -> list[int]:
@@ -68,11 +60,6 @@ def _first_of_each_class(order: np.ndarray, labels: np.ndarray, fraction: float)
         chosen += order[start : start + min(due, size - 1)].tolist()
         start += size
     return chosen
-
-
-def _numbered_labels(images: Sequence[Picture]) -> np.ndarray:
-    numbers = {label: number for number, label in enumerate(sorted({image.label for image in images}))}
-    return np.fromiter((numbers[image.label] for image in images), np.uint64, len(images))
 
 
 def _with_several_labels(labels: np.ndarray, content: np.ndarray) -> np.ndarray:
@@ -93,7 +80,7 @@ def doubts_about_copies(splits: Mapping[str, Sequence[Picture]], content: Mappin
                 f"{splits[split][int(leaked[0])].file} as {original.file}: remove the copies, or the scores are too good"
             )
     train = splits["train"]
-    disputed = _with_several_labels(_numbered_labels(train), content["train"])
+    disputed = _with_several_labels(labels_of(train)[1], content["train"])
     if len(disputed):
         copies = {train[int(k)].label: train[int(k)].file for k in np.flatnonzero(content["train"] == disputed[0])}
         doubts.append(

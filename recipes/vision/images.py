@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -14,10 +15,8 @@ from lightning_dopt.errors import RefusalError
 
 from . import reading
 
-ENTRY = np.dtype(
-    [("shard", "u4"), ("row", "u4"), ("label", "i4"), ("copied", "?"), ("start", "u8"), ("size", "u4"), ("hash", "u8")]
-)
-"""All that stays in memory of an image in a shard. ``copied`` says that its bytes are in the cache."""
+ENTRY = np.dtype([("shard", "u4"), ("row", "u4"), ("label", "i4"), ("start", "u8"), ("size", "u4"), ("hash", "u8")])
+"""All that stays in memory of an image in a shard."""
 _CHUNK = 4096
 
 
@@ -63,8 +62,9 @@ class Shard(NamedTuple):
 
     name: str
     file: str
-    copy: str
-    """The file in the cache with those images that the shard stores compressed."""
+    plain: str
+    """The same file, or its copy without compression."""
+    links: dict[str, str]
 
 
 class PackedImages(Sequence[Picture]):
@@ -94,10 +94,33 @@ class PackedImages(Sequence[Picture]):
             for entry in self.entries[start : start + _CHUNK].tolist():
                 yield self._picture(*entry)
 
-    def _picture(self, number: int, row: int, label: int, copied: bool, *place: int) -> Picture:
+    def _picture(self, number: int, row: int, label: int, *place: int) -> Picture:
         shard = self.shards[number]
-        span = Span(shard.copy if copied else shard.file, *place)
+        span = Span(shard.links.get(str(row), shard.plain), *place)
         return Picture(self.labels[label], f"{shard.name}, row {row}", f"{shard.file}, row {row}", span)
+
+
+def labels_of(images: Sequence[Picture]) -> tuple[list[str], np.ndarray]:
+    """Return the sorted labels, and each image's place among them. No object is made for an image in a shard."""
+    if isinstance(images, PackedImages):
+        labels, numbers = images.labels, images.entries["label"]
+    else:
+        labels, numbers = [image.label for image in images], np.arange(len(images))
+    names = sorted({labels[number] for number in np.flatnonzero(np.bincount(numbers))})
+    places = {name: place for place, name in enumerate(names)}
+    return names, np.array([places.get(label, 0) for label in labels], np.int32)[numbers]
+
+
+def counts_of(images: Sequence[Picture]) -> Counter[str]:
+    """Count the images of each label, in the order of the labels."""
+    names, numbers = labels_of(images)
+    return Counter(dict(zip(names, np.bincount(numbers).tolist(), strict=True)))
+
+
+def has_label(images: Sequence[Picture], is_wanted: Callable[[str], bool]) -> np.ndarray:
+    """Return a mask of the images with some labels."""
+    names, numbers = labels_of(images)
+    return np.array([is_wanted(name) for name in names], bool)[numbers]
 
 
 def select(images: Sequence[Picture], chosen: np.ndarray) -> Sequence[Picture]:

@@ -18,6 +18,7 @@ from lightning_dopt.files import walk
 from lightning_dopt.tools import check_int
 from lightning_dopt_command.system.files import in_order
 
+from .._common.data_sets.choice import Wanted
 from .._common.errors import InputError
 from .._common.loading import default_workers, start_method
 from .._common.wording import listed
@@ -36,7 +37,7 @@ class ImageInputs(Inputs):
         num_workers: Processes that load images; ``None`` means none for a CPU, and up to 8 otherwise.
         columns: In shards, the first one has the images; ``None`` recognizes it.
         cache: See ``PictureFolder``.
-        config: The configuration of a data set of the hub.
+        config: The configuration of a data set.
     """
 
     def __init__(
@@ -55,7 +56,7 @@ class ImageInputs(Inputs):
         self.num_workers = num_workers
         self.columns = columns
         self.cache = cache
-        self._shards = sources.shards_of(path, config)
+        self._shards = sources.shards_of(path, Wanted(config), uses=None).sources
         if not self._shards and not self.path.exists():
             raise InputError(f"{path}: no such file or folder")
 
@@ -83,11 +84,10 @@ class ImageInputs(Inputs):
         options = shard_index.Options(self.columns and self.columns[:1], needs_labels=False)
         self.rows = []
         self._readable = []
-        for source in self._shards:
-            for row, key, picture in shards.inputs(source, options, self.cache):
-                if picture is not None:
-                    self._readable.append((len(self.rows), picture))
-                self.rows.append({"file": str(source.file), "row": row} | ({"key": key} if key else {}))
+        for row, picture in shards.inputs(self._shards, options, self.cache):
+            if picture is not None:
+                self._readable.append((len(self.rows), picture))
+            self.rows.append(row)
         if not self._readable:
             raise InputError(f"{self.path}: has no image that can be read")
         if damaged := len(self.rows) - len(self._readable):

@@ -16,10 +16,10 @@ from typing import Any
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import Table, lines, read_table, suffix
 
+from .._common.data_sets.formats import table_rows
 from .._common.labels import label_name, single_label
 from .._common.splits import split_of, split_of_path
 from .._common.wording import listed
-from . import shard_rows
 
 _FILES = (
     "file",
@@ -33,6 +33,7 @@ _FILES = (
     "imageid",
     "img",
     "id",
+    "key",
 )
 _LABELS = ("label", "labels", "class", "classname", "category", "target", "species", "breed", "diagnosis")
 LABELS = (*_LABELS, "cls", "finelabel")
@@ -115,7 +116,7 @@ class LabelTable:
 def _objects(file: Path) -> Iterator[tuple[int, dict[str, Any]]]:
     """Yield the numbered rows of a table. ``datasets`` would name no line of JSON in its errors, and change its values."""
     if suffix(file) == ".parquet":
-        yield from enumerate(shard_rows.rows(file), 1)
+        yield from enumerate(table_rows(file), 1)
         return
     for number, line in enumerate(lines(file), 1):
         if not line.strip():
@@ -154,11 +155,16 @@ def column_among(columns: Iterable[str], wanted: Sequence[str]) -> str | None:
     return next((by_key[key] for key in map(_key, wanted) if key in by_key), None)
 
 
+def is_table(name: str) -> bool:
+    """Check whether a file may have labels. A competition's sample submission has made-up ones."""
+    return suffix(name) in (".csv", ".tsv", *_OF_OBJECTS) and "submission" not in Path(name).name.lower()
+
+
 def tables_among(files: Sequence[Path], columns: Sequence[str] | None) -> list[LabelTable]:
-    """Open those of some files that are tables of labels. A competition's sample submission has made-up ones."""
+    """Open those of some files that are tables of labels."""
     found = []
     for file in files:
-        if suffix(file) in (".csv", ".tsv", *_OF_OBJECTS) and "submission" not in file.name.lower():
+        if is_table(file.name):
             try:
                 found.append(LabelTable(file, columns))
             except ValueError:  # it is named among the files that are left out

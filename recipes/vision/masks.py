@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-
-from .images import Picture
+from pathlib import Path
 
 _MASK = re.compile(
     r"masks?|seg|segs|segmentations?(class|object)?|segmaps?|annotations?|annot|labels?|labelids|gt|gtfine|groundtruths?"
@@ -15,20 +14,20 @@ _NEUTRAL = re.compile(r"(jpeg)?images?|imgs?|ground|leftimg8bit|sat")
 """Words in which the path of an image may differ from that of its mask."""
 
 
-def doubts_about_masks(images: Sequence[Picture]) -> list[str]:
+def doubts_about_masks(root: Path, names: Sequence[str]) -> list[str]:
     """Return a warning if images have counterparts that are named as their masks."""
-    masks = [image for image in images if any(map(_MASK.fullmatch, _words(image.name)))]
-    if not masks:
+    if not any(map(_MASK.fullmatch, set(re.findall("[a-z]{2,}", " ".join(names).lower())))):  # fast for millions
         return []
-    by_name = {_without_kind(image.name): image for image in {*images} - {*masks}}
-    by_place = {_without_folder(image.name): image for image in by_name.values()}
+    masks = [name for name in names if any(map(_MASK.fullmatch, _words(name)))]
+    by_name = {_without_kind(name): name for name in {*names} - {*masks}}
+    by_place = {_without_folder(name): name for name in by_name.values()}
     pairs = []
     for mask in masks:
-        counterpart = by_name.get(_without_kind(mask.name))
-        folder = mask.name.lower().split("/")[-2:-1]
+        counterpart = by_name.get(_without_kind(mask))
+        folder = mask.lower().split("/")[-2:-1]
         # "mask" may be a class of faces.
         if counterpart is None and folder and folder != ["mask"] and _MASK.fullmatch(re.sub(r"[\W_]", "", folder[0])):
-            counterpart = by_place.get(_without_folder(mask.name))
+            counterpart = by_place.get(_without_folder(mask))
         if counterpart is not None:
             pairs.append((mask, counterpart))
     if not pairs:
@@ -36,7 +35,7 @@ def doubts_about_masks(images: Sequence[Picture]) -> list[str]:
     mask, counterpart = pairs[0]
     doubt = f"{len(pairs):,} file(s) are treated as images of their own, but look like masks"
     remedy = "move them out of the folder; for segmentation, train your own LightningModule with any strategy"
-    return [f"{doubt}, such as {mask.file} for {counterpart.file}: {remedy}"]
+    return [f"{doubt}, such as {root / mask} for {root / counterpart}: {remedy}"]
 
 
 def _words(name: str) -> list[str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-from collections import Counter
 from collections.abc import Sequence
 from itertools import chain
 from pathlib import Path
@@ -12,7 +11,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from lightning.pytorch import LightningDataModule
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 from timm.data import create_transform
 from torch import Tensor
@@ -27,6 +25,7 @@ from lightning_dopt.tools import check_float, check_int
 from .._common import resuming
 from .._common.classifier import build_network
 from .._common.continuing import continuing, loader_class, skipping_trained
+from .._common.data_sets.choice import Wanted
 from .._common.data_sharing import (
     Shares,
     can_compare,
@@ -38,16 +37,17 @@ from .._common.data_sharing import (
 from .._common.data_weights import DataWeights, id_of_file
 from .._common.errors import InputError
 from .._common.given_classes import spelled
-from .._common.labels import in_order, label_name
+from .._common.labels import as_declared, common_order, label_name
 from .._common.loading import default_workers, start_method
 from .._common.splits import NO_TEST_SPLIT, split_of
 from .._common.wording import listed
+from .._earlier import images as earlier
+from .._earlier.runs import VersionedData
 from . import folders, holdout, reading, shard_index, shards, sources
 from .classes import RankClasses, agree, shares_differ
 from .folders import Folder
-from .images import PackedImages, Picture, select
+from .images import PackedImages, Picture, counts_of, has_label, select
 from .loading import LabeledImages, SeekingLoader
-from .masks import doubts_about_masks
 from .sheet import contact_sheet
 
 _NAMED = 10
@@ -58,7 +58,7 @@ _DRAWN = 40
 """Classes on a contact sheet."""
 
 
-class PictureFolder(LightningDataModule):
+class PictureFolder(VersionedData):
     """Images in ``path/CLASS/``, in ``path/SPLIT/CLASS/``, with their classes in a table, or in shards, for :class:`Finetune`.
 
     Ranks with the same images divide them; a rank with other images reads all of its own. The classes are those of all
@@ -68,7 +68,7 @@ class PictureFolder(LightningDataModule):
         path: A folder, parquet files or tar shards, also as a pattern, or a data set of the hub. Each rank may name its own.
         batch_size: Images per rank and step.
         val_fraction: Fraction held out for validation, unless there is a ``val`` folder.
-        classes: Names of all classes, in the order of their labels. ``None`` sorts those of the folders.
+        classes: Names of all classes, in the order of their labels. ``None`` takes the data set's order, or sorts them.
         min_crop: Training sees random crops, of at least this part of an image's area.
         flip: Mirror half of the images in training; turn it off for text and digits.
         check: Decode all images at the start, and leave out damaged ones. Otherwise a damaged one ends the run when it is
@@ -85,9 +85,9 @@ class PictureFolder(LightningDataModule):
         ignore_labels: Labels that mean "no class"; their images are skipped.
         weights: A CSV file of ``dopt recipes run weigh``. Examples are repeated or left out in proportion to their weights.
         test_path: The folder for ``dopt test``; ``None`` uses the test split of ``path``.
-        cache: The folder for the indexes of shards, and for the images of compressed ones. ``None`` means
+        cache: The folder for the indexes of shards, and for copies of compressed ones. ``None`` means
             ``~/.cache/lightning_dopt/images``.
-        config: The configuration of a data set of the hub.
+        config: The configuration of a data set in shards.
         split: Its split for training, such as ``train[:1000]``.
         val_split: Its split for validation; ``None`` takes one that is named so.
     """
@@ -142,7 +142,7 @@ class PictureFolder(LightningDataModule):
         self.weights = weights
         self.test_path = test_path
         self.cache = cache
-        self._on_hub = {"config": config, "split": split, "val_split": val_split}
+        self._wanted = Wanted(config, split, val_split)
         self._is_packed = False
         self._separates_copies = True
         """Whether copies of an image are held out together. Runs of earlier releases continue without that."""
@@ -170,6 +170,7 @@ class PictureFolder(LightningDataModule):
             raise InputError(
                 "the machines of an elastic run cannot compare their folders: set --data.classes '[a, b, ...]'"
             )
+        self._look_ahead(stage, stage != "fit" and earlier.is_export(self.trainer and self.trainer.lightning_module))
         folder = self._find(stage)
         if self.trainer is None or self.trainer.local_rank == 0:  # a warning would be shown on the first node only
             for note in [*_left_out(folder), *folder.doubts]:
@@ -192,24 +193,15 @@ class PictureFolder(LightningDataModule):
             if self.splits["test"]:
                 folder.doubts.append(f"{self.path} {NO_TEST_SPLIT}")
         self._fingerprints = fingerprints
-        self._shares = {
-            split: Shares(self.trainer, fingerprints[split], len(self.splits[split])) for split in self.splits
-        }
-        if self._typed_classes is not None:
-            labels = sorted({picture.label for pictures in self.splits.values() for picture in pictures})
-            self._given = spelled(self._typed_classes, chain.from_iterable(gather(self.trainer, labels)))
-        own = RankClasses.of(self.splits, self._given, by_folders=folder.classes_from is None)
+        for split, images in self.splits.items():
+            at_random = split == "train" and not self.began_earlier
+            self._shares[split] = Shares(self.trainer, fingerprints[split], len(images), at_random=at_random)
+        self._agree_on_classes(folder, stage)
         options = self._given_channels, self._given_bits
-        counts = dict(Counter(picture.label for picture in self.splits["train"]))
-        ranks = gather(self.trainer, (tuple(own), folder.gray, folder.bits, options, counts, self._is_packed))
-        classes_of_ranks = [RankClasses(*rank[0]) for rank in ranks]
+        ranks = gather(self.trainer, (dict(counts_of(self.splits["train"])), folder.gray, folder.bits, options))
         if any(rank[3] != ranks[0][3] for rank in ranks):
             raise InputError("--data.channels or --data.bits differs between the ranks")
-        self.classes, doubts = agree(classes_of_ranks, trains=stage == "fit")
-        if self._given is None and any(rank[5] for rank in ranks):
-            self.classes = in_order(self.classes)  # the classes 0 to 999 of shards are meant as the places of logits
-        folder.doubts += doubts
-        self.sites_differ = shares_differ([rank[4] for rank in ranks]) or (
+        self.sites_differ = shares_differ([rank[0] for rank in ranks]) or (
             self._given is not None and has_unseen_replicas(self.trainer)
         )
         gray = all(rank[1] for rank in ranks) and can_compare(self.trainer)
@@ -219,60 +211,85 @@ class PictureFolder(LightningDataModule):
             raise InputError(
                 f"the machines of an elastic run cannot compare their images: set --data.bits {folder.bits}"
             )
-        if stage == "fit" and len(self.classes) < 2:
-            hint = f", or name {Path(self.path, own.train[0])}" if own.inner else ""
-            raise InputError(
-                f"--data.path {self.path}: found only one class, {own.train[0]!r}: make a subfolder for each class, or a table "
-                f"(--data.labels){hint}"
-            )
         needed = {"validate": "val", "test": "test"}.get(stage)
         if needed is not None and not self._shares[needed].total:
             raise InputError(f"--data.path {self.path}: no images to {stage} on: put some into {needed}/CLASS/")
         return folder
 
+    def _agree_on_classes(self, folder: Folder, stage: str) -> None:
+        self._found = set(chain.from_iterable(gather(self.trainer, sorted(folder.labels()))))
+        if self._typed_classes is not None:
+            self._given = spelled(self._typed_classes, self._found)
+        own = RankClasses.of(self.splits, self._given, by_folders=not (self._is_packed or folder.tables))
+        ranks, orders, packed = zip(*gather(self.trainer, (tuple(own), folder.declared, self._is_packed)), strict=True)
+        declared = [] if self.began_earlier else as_declared(self._found, common_order(orders), self.ignore_labels)
+        self.classes, doubts = agree([RankClasses(*rank) for rank in ranks], stage == "fit", declared)
+        if self.began_earlier and self._given is None and not any(packed):
+            self.classes.sort()
+        folder.doubts += doubts
+        if stage == "fit" and len(self._given or self._found.intersection(self.classes)) < 2:
+            hint = f", or name {Path(self.path, own.train[0])}" if own.inner else ""
+            remedy = "make a subfolder for each class, or a table (--data.labels)"
+            if self._is_packed and folder.classes_from:
+                remedy = "choose shards or rows that have others"
+            raise InputError(f"--data.path {self.path}: found only one class, {own.train[0]!r}: {remedy}{hint}")
+
     def _read(self, stage: str) -> tuple[Folder, dict[str, str]]:
         test_path = self.test_path if stage == "test" else None
         path = test_path or self.path
         root = Path(path).expanduser()
-        found = sources.shards_of(path, **(self._on_hub if path == self.path else {}))
-        self._is_packed = bool(found)
-        folder = self._scan_shards(found) if found else folders.scan(root, self.labels, self.columns, self._given or ())
+        folder = self._scan(path, stage, is_for_test=bool(test_path))
         if folder.classes_from is not None:
             folder.unify_labels(self._given or ())
         folder.skip_labels(self.ignore_labels)
         if test_path or (stage == "test" and split_of(root.name, alone=True) == "test"):
             folder.keep_for_testing()
-        if found:
+        if self._is_packed:
             folders.note_looks(folder, self.check, self._given_bits)
         else:
             folders.examine(folder, root, self.check, self._given_bits)
-            folder.doubts += doubts_about_masks(list(chain(*folder.splits.values())))
         splits = folder.splits
         self._origins = {split: _origin(pictures, folder) for split, pictures in splits.items()}
         self._hold_out(folder)
         if stage == "fit" and not splits["train"]:
-            place = "train/CLASS/" if not found else "files that are not named for validation or testing"
+            place = (
+                "train/CLASS/" if not self._is_packed else "files that are named so; choose others with --data.split"
+            )
             raise RefusalError(f"--data.path {self.path}: no images for training in {place}")
         if stage == "fit" and self.weights is not None:
             keys = (id_of_file(image.file, image.label) for image in splits["train"])
             splits["train"] = DataWeights(self.weights).resampled(splits["train"], keys)
         return folder, {split: folders.fingerprint(pictures) for split, pictures in splits.items()}
 
-    def _scan_shards(self, found: Sequence[shards.Source]) -> Folder:
-        for option, value in {"labels": self.labels, "weights": self.weights}.items():
-            if value is not None:
-                raise InputError(
-                    f"--data.{option}={value}: is for folders of image files, and {found[0].file} is a shard"
-                )
-        return shards.scan(found, shard_index.Options(self.columns, self.check), self.cache)
+    def _scan(self, path: str, stage: str, is_for_test: bool) -> Folder:
+        began_earlier = self.began_earlier and not is_for_test
+        uses = {"train", "val", "test"} if stage == "test" else {"train", "val"}
+        if is_for_test:
+            uses.remove("train")
+        found = sources.shards_of(path, self._wanted if path == self.path else Wanted(), uses, began_earlier)
+        self._is_packed = bool(found.sources)
+        rules = folders.Rules(self.labels, self.columns, self._given or (), self.ignore_labels)
+        if not self._is_packed:
+            folder = folders.scan(Path(path).expanduser(), rules)
+        elif self.weights is not None:
+            raise InputError(f"--data.weights={self.weights}: is for folders of image files, and {path} has shards")
+        else:
+            options = shard_index.Options(self.columns, self.check, True, self.labels is not None, began_earlier)
+            folder = shards.scan(found, options, self.cache, rules)
+        folder.splits = found.rearranged(folder.splits)
+        return folder
 
     def _hold_out(self, folder: Folder) -> None:
         """Make a validation split unless there is one, and name the copies that remain on both sides."""
         splits = folder.splits
-        content = holdout.contents(splits)
-        if not splits["val"]:
+        holds_out = bool(self.val_fraction and splits["train"] and not splits["val"])
+        content = holdout.contents(splits, reads_all=holds_out and not self.began_earlier)
+        if holds_out:
             images, numbers = splits["train"], content["train"]
-            held = holdout.held_out(images, self.val_fraction, self.seed, numbers if self._separates_copies else None)
+            draws = (
+                earlier.draws(images, self.seed) if self.began_earlier else holdout.draws(images, numbers, self.seed)
+            )
+            held = holdout.held_out(*draws, self.val_fraction, numbers if self._separates_copies else None)
             for split, chosen in (("train", ~held), ("val", held)):
                 splits[split] = select(images, chosen)
                 content[split] = numbers[chosen]
@@ -281,7 +298,7 @@ class PictureFolder(LightningDataModule):
 
     def shared_facts(self) -> dict[str, Any]:
         """Return what all sites must agree on, by the option that sets it."""
-        return {"--data.classes": self.classes, "--data.channels": self.channels}
+        return super().shared_facts() | {"--data.classes": self.classes, "--data.channels": self.channels}
 
     # ------------------------------------------------------------------ reports
 
@@ -310,7 +327,7 @@ class PictureFolder(LightningDataModule):
         """
         folder = self._find("fit")
         config = model.input_for(self)
-        counts = {split: Counter(picture.label for picture in own) for split, own in self.splits.items()}
+        counts = {split: counts_of(own) for split, own in self.splits.items()}
         names = list(dict.fromkeys([*self.classes, *counts["test"]]))
         width = max(map(len, ["class", *names]))
         lines = [*self._summary(folder), *_left_out(folder), *(f"warning: {doubt}" for doubt in folder.doubts)]
@@ -328,7 +345,7 @@ class PictureFolder(LightningDataModule):
 
     def _inputs(self, split: str, label: str, config: dict[str, Any], count: int) -> list[Tensor]:
         images = self.splits[split]
-        own = select(images, np.fromiter((picture.label == label for picture in images), bool, len(images)))
+        own = select(images, has_label(images, label.__eq__))
         dataset = self._dataset(own[:: max(1, len(own) // count)][:count], split, self.classes, config, self.bits)
         return [dataset[k][0] for k in range(len(dataset))]
 
@@ -394,9 +411,10 @@ class PictureFolder(LightningDataModule):
         # The model's classes may be spelled as in the table that it was trained on.
         numbers = {label_name(name): number for number, name in enumerate(classes)}
         numbers |= {name: number for number, name in enumerate(classes)}
-        if unknown := [name for name in self.classes if not numbers.keys() & {name, label_name(name)}]:
+        needed = self._given or [name for name in self.classes if name in self._found]
+        if unknown := [name for name in needed if not numbers.keys() & {name, label_name(name)}]:
             raise InputError(f"--data.path {self.path}: the model does not know the class {unknown[0]!r}")
-        labels = {name: numbers[name if name in numbers else label_name(name)] for name in self.classes}
+        labels = {name: numbers[name if name in numbers else label_name(name)] for name in needed}
         training = split == "train"
         augmentation = {
             "scale": (self.min_crop, 1.0),
@@ -421,7 +439,8 @@ class PictureFolder(LightningDataModule):
         """Return a hash of each distinct data set for training, and the options."""
         if not self._shares:
             return {}
-        return {"sites": self._data_sets(), "options": self._options(), "separates_copies": self._separates_copies}
+        state = {"sites": self._data_sets(), "options": self._options(), "separates_copies": self._separates_copies}
+        return state | self.mark()
 
     def _data_sets(self) -> list[str]:
         return sorted(digest for digest, _ in self._shares["train"].readers)
@@ -430,6 +449,8 @@ class PictureFolder(LightningDataModule):
         """Compare the options, and say so if a run continues with other images."""
         trainer = self.trainer
         assert trainer is not None
+        if self._follow(state_dict):
+            self.setup(trainer.state.fn.value)  # type: ignore[union-attr]
         if trainer.state.fn != "fit":
             return
         now = self._options()

@@ -82,6 +82,11 @@ def prepare(file: str | os.PathLike[str], model: str | os.PathLike[str]) -> Tens
     return prepared
 
 
+def is_image(name: str) -> bool:
+    """Check whether a name, or an extension alone, is that of an image."""
+    return f".{name.rpartition('.')[2].lower()}" in SUFFIXES
+
+
 def mode_of(channels: int) -> str:
     """Return Pillow's mode for the input of a model."""
     return "L" if channels == 1 else "RGB"

@@ -1,89 +1,112 @@
-"""Read a shard once, and keep the place, the class and the kind of each image in a cache.
-
-Training then reads single images in any order. It finds them in the shard itself, unless that is compressed.
-"""
+"""Read a shard once, and keep the place, the class and the kind of each image. Training then reads them in any order."""
 
 from __future__ import annotations
 
-import hashlib
 import json
-import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
-from pathlib import Path, PurePosixPath
-from typing import Any, BinaryIO, NamedTuple
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import numpy as np
+from torch.utils.data import get_worker_info
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt_command import atomic
 
+from .._common.data_sets import formats
+from .._common.data_sets.cache import Entry, fill, key_of
 from .._common.splits import split_of, split_of_path
 from .._common.wording import listed
+from .._common.workers import Bar
+from .._earlier import images as earlier
 from . import labels, reading, shard_rows
 from .images import ENTRY, hash_of
 
 SPLITS = (None, "train", "val", "test")
 """What a row says of its split, by the number in :attr:`Index.splits`."""
-_VERSION = 1
+_VERSION = 2
 """Raise it when the same shard may give another index."""
 _CHUNK = 32
 """Rows that are in memory at once. Without ``check``, only the first so many are decoded."""
-_GAPS = (1 << 12, 1 << 16, 1 << 20, 1 << 24)
-"""The bytes after an image within which the next one is looked for, in turn."""
 
 
-@dataclass(frozen=True)
-class Options:
+class Options(NamedTuple):
     """The options of the data module that decide an index."""
 
     columns: Sequence[str] | None = None
     check: bool = True
     needs_labels: bool = True
+    has_table: bool = False
+    began_earlier: bool = False
+
+
+@dataclass
+class About:
+    """What an index holds besides arrays. Rows count from 1."""
+
+    rows: int = 0
+    has_images: bool = False
+    copy: str = ""
+    labels: list[str] = field(default_factory=list)
+    label_column: str | None = None
+    classes: list[str] = field(default_factory=list)
+    """The names of a ``ClassLabel``."""
+    columns: dict[str, bool] = field(default_factory=dict)
+    """Whether each column is used."""
+    unreadable: dict[str, str] = field(default_factory=dict)
+    """The cause for each row with a damaged image, or with none."""
+    links: dict[str, str] = field(default_factory=dict)
+    """The file of each row that only names its image."""
+    keys: list[str] = field(default_factory=list)
+    """The path of each image in the archive of a folder. Without ``needs_labels``, the key of each row of any shard."""
+    others: dict[str, str] = field(default_factory=dict)
+    """The other files of such an archive, with their places next to the index. Only tables are written there."""
 
 
 class Index:
     """The images of a shard, from its entry in the cache."""
 
     def __init__(self, folder: Path) -> None:
+        self.folder = folder
         with np.load(folder / "index.npz") as arrays:
             self.entries = arrays["entries"]
             self.splits = arrays["splits"]
             self.looks = arrays["looks"]
-            about = json.loads(arrays["about"].item())
-        self.copy = str(folder / "images")
-        self.labels: list[str] = about["labels"]
-        self.used: list[str] = about["used"]
-        self.unused: list[str] = about["unused"]
-        self.unreadable: dict[str, str] = about["unreadable"]
-        """The cause for each row with a damaged image, or with none."""
-        self.keys: list[str] = about["keys"]
-        """Without ``needs_labels``: the name of each row's image, as far as the shard has one."""
+            self.about = About(**json.loads(arrays["about"].item()))
 
 
-def prepare(file: Path, options: Options, cache: Path, *, wait: bool = True) -> Path:
-    """Return the entry of a shard in the cache. It is written unless it exists, or without ``wait`` another process is at it.
+def write_missing(files: Sequence[Path], options: Options, cache: Path) -> None:
+    """Write the indexes that the cache lacks with all cores, except those that another process is at."""
+    entries = (Entry(file, cache) for file in files)
+    fill([entry for entry in entries if not _exists(entry, options)], partial(_write, options), cache)
 
-    Raises:
-        ValueError: the shard cannot be used.
-    """
-    from filelock import FileLock, Timeout
 
-    state = file.stat()
-    identity = [_VERSION, str(file.resolve()), state.st_size, state.st_mtime_ns, vars(options)]
-    folder = cache / hashlib.sha256(json.dumps(identity).encode()).hexdigest()[:32]
-    if (folder / "index.npz").exists():
-        return folder
-    folder.mkdir(exist_ok=True)
-    try:
-        with FileLock(folder / "lock", timeout=-1 if wait else 0):
-            if not (folder / "index.npz").exists():
-                _write(file, options, folder)
-    except Timeout:
-        pass
-    return folder
+def prepare(file: Path, options: Options, cache: Path) -> Path:
+    """Return the folder of a shard's index, once this process or another has written it."""
+    entry = Entry(file, cache)
+    if not _exists(entry, options):
+        entry.work_on(partial(_write, options), wait=True)
+    return _folder(entry, options)
+
+
+def lacking(file: Path, what: str, columns: Iterable[str]) -> RefusalError:
+    """Return the error for a shard without images or classes."""
+    found = f"found no {what} in the columns {listed(map(repr, sorted(columns)), 20)}"
+    return RefusalError(f"{file}: {found}; name them with --data.columns '[IMAGE,LABEL]'")
+
+
+def _exists(entry: Entry, options: Options) -> bool:
+    return entry.note.exists() and (_folder(entry, options) / "index.npz").exists()
+
+
+def _folder(entry: Entry, options: Options) -> Path:
+    # Equal tables in two folders may name different image files.
+    place = entry.note.name if (entry.folder() / "has_links").exists() else ""
+    return entry.folder() / key_of(_VERSION, options, place)
 
 
 class _Sample(NamedTuple):
@@ -93,38 +116,58 @@ class _Sample(NamedTuple):
     split: str | None
 
 
-def _write(file: Path, options: Options, folder: Path) -> None:
-    columns = _Columns(file, options)
+def _write(options: Options, entry: Entry, plain: Path) -> None:
+    if _exists(entry, options):
+        return
+    about = About(copy="" if plain == entry.file else plain.name)
     numbers: dict[str, int] = {}
-    unreadable = {}
+    starts: dict[int, int] = {}
     entries, looks, splits = bytearray(), bytearray(), bytearray()
-    samples = columns.samples()
-    with file.open("rb") as shard, (folder / "images").open("wb") as copy, ThreadPoolExecutor() as threads:
-        places = _Places(shard, copy)
+    is_worker = get_worker_info() is not None
+    samples = iter(Bar(_samples(entry, plain, options, about), entry.file.name, delay=20, disable=is_worker))
+    with (
+        formats.blaming(entry.file),
+        plain.open("rb") as shard,
+        ThreadPoolExecutor(4 if is_worker else None) as threads,
+    ):
         while chunk := list(islice(samples, _CHUNK)):
             decodes = options.check or not entries
             results = threads.map(_look, chunk) if decodes else [reading.UNSEEN] * len(chunk)
             for sample, seen in zip(chunk, results, strict=True):
                 if not sample.content or isinstance(seen, str):
-                    unreadable[sample.row] = seen if sample.content else "no image"
+                    about.unreadable[str(sample.row)] = str(seen) if sample.content else "no image"
                     continue
                 label = numbers.setdefault(sample.label, len(numbers))
-                place = *places.of(sample.content), len(sample.content), hash_of(sample.content)
-                entries += np.array((0, sample.row, label, *place), ENTRY).tobytes()
+                content_hash = hash_of(sample.content)
+                is_linked = str(sample.row) in about.links
+                if not is_linked and content_hash not in starts:  # parquet stores equal values once
+                    starts[content_hash] = formats.start_of(sample.content, shard)
+                start = 0 if is_linked else starts[content_hash]
+                entries += np.array((0, sample.row, label, start, len(sample.content), content_hash), ENTRY).tobytes()
                 looks += np.array(tuple(seen), reading.LOOK).tobytes()
                 splits.append(SPLITS.index(sample.split))
-        copy.flush()
-        os.fsync(copy.fileno())  # the index vouches for it, also after a power cut
-    used, unused = sorted(columns.used), sorted(columns.seen - columns.used - {"__key__"})
-    about = {"labels": list(numbers), "used": used, "unused": unused, "unreadable": unreadable, "keys": columns.keys}
-    with atomic.replacing(folder / "index.npz") as temporary, open(temporary, "wb") as stream:
+    _require_classes(entry.file, options, about)
+    about.labels = list(numbers)
+    about.classes = formats.class_names(plain).get(about.label_column or "", [])
+    if about.links:
+        (entry.folder() / "has_links").touch()
+    _folder(entry, options).mkdir(exist_ok=True)
+    with atomic.replacing(_folder(entry, options) / "index.npz") as temporary, open(temporary, "wb") as stream:
         np.savez(
             stream,
             entries=np.frombuffer(entries, ENTRY),
             looks=np.frombuffer(looks, reading.LOOK),
             splits=np.frombuffer(splits, np.uint8),
-            about=json.dumps(about),
+            about=json.dumps(vars(about)).encode(),
         )
+
+
+def _require_classes(file: Path, options: Options, about: About) -> None:
+    """Refuse a shard before all others are read. A test split often has no classes."""
+    is_like_folder = any("/" in key for key in about.keys) or any(map(labels.is_table, about.others))
+    needs_classes = options.needs_labels and not options.has_table and split_of_path(file.parts[-2:]) != "test"
+    if about.has_images and needs_classes and not (about.label_column or is_like_folder):
+        raise lacking(file, "classes", about.columns)
 
 
 def _look(sample: _Sample) -> reading.Look | str:
@@ -134,101 +177,49 @@ def _look(sample: _Sample) -> reading.Look | str:
         return str(error).strip(" ()")
 
 
-class _Places:
-    """Finds the bytes of each image in its shard. From the first one that is not there as it is, all are copied."""
-
-    def __init__(self, shard: BinaryIO, copy: BinaryIO) -> None:
-        self._shard = shard
-        self._copy = copy
-        self._position = 0
-
-    def of(self, content: bytes) -> tuple[bool, int]:
-        """Return whether the next image was copied, and where it starts."""
-        for gap in () if self._copy.tell() else _GAPS:
-            self._shard.seek(self._position)
-            offset = self._shard.read(len(content) + gap).find(content)
-            if offset >= 0:
-                start = self._position + offset
-                self._position = start + len(content)
-                return False, start
-        start = self._copy.tell()
-        self._copy.write(content)
-        return True, start
-
-
-class _Columns:
-    """Takes the image, the class and the split from each row of a shard."""
-
-    def __init__(self, file: Path, options: Options) -> None:
-        self._file = file
-        self._options = options
-        self._has_label_column = False
-        self.seen: set[str] = set()
-        self.used: set[str] = set()
-        self.keys: list[str] = []
-
-    def samples(self) -> Iterator[_Sample]:
-        has_image = has_label = False
-        for number, row in enumerate(shard_rows.rows(self._file), 1):
-            self.seen.update(row)
-            image = self._image_column(row)
-            label = self._label_column(row)
-            # A tar file of a folder has the split and the class in its paths.
-            above = PurePosixPath(row.get("__key__", "")).parent.parts
-            has_image |= image is not None
-            has_label |= label is not None or (bool(above) and self._options.columns is None)
-            try:
-                yield self._sample(number, row, image, label, above)
-            except (ValueError, OSError) as error:
-                raise RefusalError(f"{self._file}, row {number}: {error}") from error
-            if number == _CHUNK:
-                self._require(has_image, has_label)
-        if self.seen:
-            self._require(has_image, has_label)
-
-    def _sample(
-        self, number: int, row: dict[str, Any], image: str | None, label: str | None, above: Sequence[str]
-    ) -> _Sample:
+def _samples(entry: Entry, plain: Path, options: Options, about: About) -> Iterator[_Sample]:
+    """Take the image, the class and the split from each row, and note the rest."""
+    is_earlier = options.began_earlier and formats.format_of(plain) == "tar"
+    for row in (earlier.tar_rows if is_earlier else shard_rows.rows)(plain, options.columns):
+        key = row.pop("__key__", None) or ""
+        path = row.pop("__path__", None)
+        image = _image_column(row, None if path else options.columns, is_of_tar=bool(key))
+        label = labels.column_among(row, options.columns[1:] if options.columns else labels.LABELS)
+        split = labels.column_among(row, labels.SPLITS)
+        about.columns |= {name: about.columns.get(name) or name in (image, label, split) for name in row}
+        if path and not image:
+            about.others[path] = f"{len(about.others)}/{Path(path).name}"
+            if labels.is_table(path):
+                atomic.write(_folder(entry, options) / about.others[path], *row.values())
+            continue
+        about.rows += 1
+        about.has_images |= image is not None
+        about.label_column = about.label_column or label
         content = row[image] if image else None
-        key = row.get("__key__")
-        if isinstance(content, dict):
-            key = content.get("path")
-            is_linked = not content["bytes"] and content.get("path")
-            content = (self._file.parent / content["path"]).read_bytes() if is_linked else content["bytes"]
-        self.used.update(filter(None, (image, label)))
-        if not self._options.needs_labels:
-            self.keys.append(key or "")
-            return _Sample(number, content or b"", "", None)
-        name = labels.name_in(row[label], label) if label else ""
-        self._has_label_column |= label is not None
-        if above and not self._has_label_column and not self._options.columns:
-            *above, name = above
-            self.used.add("the folders")
-        split = split_of_path(above, alone=True)
-        if column := labels.column_among(row, labels.SPLITS):
-            self.used.add(column)
-            split = split_of(str(row[column]), alone=True) or split
-        return _Sample(number, content or b"", name, split)
-
-    def _image_column(self, row: dict[str, Any]) -> str | None:
-        found = [name for name, value in row.items() if _may_be_image(name, value, "__key__" in row)]
-        if self._options.columns:
-            return labels.column_among(found, self._options.columns[:1])
-        return labels.column_among(found, ("image", "img", "jpg", "jpeg", "png")) or next(iter(found), None)
-
-    def _label_column(self, row: dict[str, Any]) -> str | None:
-        return labels.column_among(row, self._options.columns[1:] if self._options.columns else labels.LABELS)
-
-    def _require(self, has_image: bool, has_label: bool) -> None:
-        if has_image and (has_label or not self._options.needs_labels):
-            return
-        raise RefusalError(
-            f"{self._file}: found no {'classes' if has_image else 'images'} in the columns "
-            f"{listed(map(repr, sorted(self.seen - {'__key__'})), 12)}; name them with --data.columns '[IMAGE,LABEL]'"
-        )
+        link = None
+        try:
+            if isinstance(content, dict):
+                link, content = content.get("path"), content["bytes"]
+                if link and not content:
+                    about.links[str(about.rows)] = str((entry.file.parent / link).absolute())
+                    content = (entry.file.parent / link).read_bytes()
+            name = labels.name_in(row[label], label) if image and label and options.needs_labels else ""
+        except (ValueError, OSError) as error:
+            raise RefusalError(f"{entry.file}, row {about.rows}: {error}") from error
+        if not options.needs_labels:
+            about.keys.append(key or link or "")
+        elif path:
+            about.keys.append(path)
+        of_column = split and split_of(str(row[split]), alone=True)
+        yield _Sample(about.rows, content or b"", name, of_column or split_of_path(key.split("/")[:-1], alone=True))
 
 
-def _may_be_image(column: str, value: Any, is_of_tar: bool) -> bool:
-    if is_of_tar:
-        return isinstance(value, bytes) and f".{column.rpartition('.')[2].lower()}" in reading.SUFFIXES
-    return isinstance(value, bytes) or (isinstance(value, dict) and "bytes" in value)
+def _image_column(row: dict[str, Any], columns: Sequence[str] | None, is_of_tar: bool) -> str | None:
+    found = []
+    for name, value in row.items():
+        is_plain = isinstance(value, bytes) and (not is_of_tar or reading.is_image(name))
+        if is_plain or (isinstance(value, dict) and "bytes" in value):
+            found.append(name)
+    if columns:
+        return labels.column_among(found, columns[:1])
+    return labels.column_among(found, ("image", "img", "jpg", "jpeg", "png")) or next(iter(found), None)

@@ -1,72 +1,48 @@
-"""Stream the rows of a parquet file, an Arrow file or a tar shard, as ``datasets`` understands them. No image is decoded."""
+"""Stream the rows of a shard without compression. No image is decoded."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator
+import posixpath
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
-from lightning_dopt.errors import RefusalError
-from lightning_dopt.files import first_line, suffix
-
-from ._private_datasets import samples_of_tar
-
-_FORMATS = {".parquet": "parquet", ".arrow": "arrow", ".tar": "tar", ".tgz": "tar"}
-_BATCH = 32
-_TAR_BLOCK = 512
+from .._common.data_sets import tar
+from .._common.data_sets.formats import format_of, table_rows
+from . import labels
+from .reading import is_image
 
 
-def format_of(file: Path) -> str | None:
-    """Return ``parquet``, ``arrow`` or ``tar`` for the name of a shard."""
-    return _FORMATS.get(suffix(file))
-
-
-def rows(file: Path) -> Iterator[dict[str, Any]]:
-    """Yield the rows. A ``ClassLabel`` has its name, and the entries of a sample's JSON file are columns.
-
-    Raises:
-        ValueError: the file cannot be read.
-    """
-    kind = format_of(file)
-    try:
-        yield from _of_tar(file) if kind == "tar" else _of_table(file, str(kind))
-    except ImportError:
-        raise
-    except Exception as error:  # of tarfile, Arrow, and the decoders of a sample's files
-        raise RefusalError(f"{file}: cannot be read as {kind}: {first_line(error)}; replace or remove it") from error
-
-
-def _of_tar(file: Path) -> Iterator[dict[str, Any]]:
-    for sample in samples_of_tar(file):
-        del sample["__url__"]
-        described = sample.pop("json") if isinstance(sample.get("json"), dict) else {}
-        yield sample | {name: value for name, value in described.items() if name not in sample}
-    if file.suffix.lower() == ".tar":
-        # tarfile takes a download that broke off between two files for a complete one.
-        with file.open("rb") as stream:
-            stream.seek(-_TAR_BLOCK, os.SEEK_END)
-            if any(stream.read()):
-                raise EOFError("its end is missing")
-
-
-def _of_table(file: Path, kind: str) -> Iterator[dict[str, Any]]:
-    """The stream of ``load_dataset`` would read a whole parquet file ahead, so the batches come from Arrow itself."""
-    import datasets
-    from pyarrow import ipc, parquet
-
+def rows(file: Path, columns: Sequence[str] | None) -> Iterator[dict[str, Any]]:
+    """Yield the rows. A tar file has one for each sample of WebDataset, or without labels one for each file."""
+    if format_of(file) != "tar":
+        yield from table_rows(file)
+        return
+    wanted = (columns or ())[1:] or labels.LABELS
+    members = tar.members_of(file)
+    samples = tar.samples_of(members, {"json", *(columns or ()), *wanted})
+    samples.sort(key=lambda sample: [member.start for field, member in sample.files.items() if is_image(field)])
+    # Without folders the class can only be an entry of the JSON files, so an error should list those.
+    is_described = all("/" not in key and "json" in files for key, files in samples)
     with file.open("rb") as stream:
-        if kind == "parquet":
-            table = parquet.ParquetFile(stream, buffer_size=1 << 20, pre_buffer=False)
-            schema, batches = table.schema_arrow, table.iter_batches(_BATCH)
-        else:
-            batches = ipc.open_stream(stream)
-            schema = batches.schema
-        names = {
-            column: dict(enumerate(feature.names))
-            for column, feature in datasets.Features.from_arrow_schema(schema).items()
-            if isinstance(feature, datasets.ClassLabel)
-        }
-        for batch in batches:
-            for row in batch.to_pylist():
-                yield row | {column: known.get(row[column]) for column, known in names.items()}  # -1 means no class
+        with_images = (_columns(files, stream, wanted) for _, files in samples if any(map(is_image, files)))
+        if is_described or any(labels.column_among(row, columns or wanted) for row in with_images):
+            for key, files in samples:
+                images = {field: member.read(stream) for field, member in files.items() if is_image(field)}
+                yield _columns(files, stream, wanted) | images | {"__key__": key}
+            return
+        for member in members:
+            key, ending = posixpath.splitext(member.name)
+            content = member.read(stream) if is_image(ending) or labels.is_table(member.name) else None
+            yield {"__key__": key, "__path__": member.name, ending[1:]: content}
+
+
+def _columns(files: dict[str, tar.Member], stream: BinaryIO, wanted: Sequence[str]) -> dict[str, Any]:
+    """Return the entries of a sample's JSON file, and its other files. Of those, only label and split are read."""
+    row: dict[str, Any] = dict.fromkeys(files)
+    for field in filter(None, (labels.column_among(files, names) for names in (wanted, labels.SPLITS))):
+        row[field] = files[field].decoded(stream)
+    if "json" in files and isinstance(entries := files["json"].decoded(stream), dict):
+        del row["json"]
+        return entries | row
+    return row

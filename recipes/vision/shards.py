@@ -1,152 +1,128 @@
-"""Find the images in parquet files, Arrow files, tar shards, or a data set of the hub."""
+"""Find the images in parquet files, Arrow files, tar shards and archives of folders, from their indexes."""
 
 from __future__ import annotations
 
-import glob
 import os
-import re
-import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
 
-from lightning_dopt.files import is_hidden
-
+from .._common.data_sets import layouts
+from .._common.data_sets.choice import Selection, Source, rows_in_slices
 from .._common.errors import InputError
-from .._common.splits import split_of_path
+from .._common.labels import common_order
 from .._common.wording import listed
-from . import shard_index
+from . import folders, shard_index
 from .folders import Folder
 from .images import PackedImages, Picture, Shard
-from .shard_rows import format_of
+from .labels import tables_among
+from .shard_index import SPLITS, Index, Options
 
-_RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
-_EMPTY = "without a class"
-
-
-class Source(NamedTuple):
-    """A shard, with its name among the others and the split that this name gives it."""
-
-    file: Path
-    name: str
-    split: str
+Indexed = list[tuple[Source, Index]]
+Input = tuple[dict[str, object], Picture | None]
 
 
-def named_by(path: str) -> list[Source]:
-    """Return the shards of a file's name, of a pattern, or of a range such as ``train-{000..127}.tar``.
-
-    Raises:
-        InputError: a file of the range is missing.
-    """
-    path = os.path.expanduser(path)
-    if os.path.exists(path):
-        names = [path]
-    elif numbers := _RANGE.search(path):
-        first, last = numbers.groups()
-        names = [_RANGE.sub(f"{k:0{len(first)}}", path, count=1) for k in range(int(first), int(last) + 1)]
-        if missing := [name for name in names if not os.path.isfile(name)]:
-            raise InputError(f"--data.path {path}: no such file: {listed(missing, 3)}")
-    else:
-        names = [name for name in sorted(glob.glob(path, recursive=True)) if not is_hidden(os.path.basename(name))]
-    files = [Path(name) for name in names if os.path.isfile(name) and format_of(Path(name))]
-    return below(Path(os.path.commonpath([file.parent for file in files])), files) if files else []
-
-
-def below(root: Path, files: Sequence[Path]) -> list[Source]:
-    """Return these shards of a folder. The names of a shard and of its subfolders tell its split."""
-    paths = [file.relative_to(root) for file in files]
-    return [Source(root / path, path.as_posix(), split_of_path(path.parts) or "train") for path in paths]
-
-
-def on_hub(path: str, config: str | None, split: str | None, val_split: str | None) -> list[Source]:
-    """Download the data set that a path names, and return its Arrow files; none if the path is local."""
-    from ..llm.finetune import hub
-
-    name = None if format_of(Path(path)) else hub.name_in(path)
-    if name is None:
-        return []
-    data = hub.DataSet(name, config)
-    split, val_split = data.choose(split, val_split)
-    test_split = next((each for each in data.named("test") if each not in (split, val_split)), None)
-    chosen = {"train": (split, "--data.split"), "val": (val_split, "--data.val_split"), "test": (test_split, "")}
-    return [
-        Source(file, f"{own}/{number}", kind)
-        for kind, (own, option) in chosen.items()
-        if own is not None
-        for number, file in enumerate(data.files(own, option))
-    ]
-
-
-def scan(sources: Sequence[Source], options: shard_index.Options, cache: str | None) -> Folder:
-    """List the images of shards, from their indexes.
+def scan(found: Selection, options: Options, cache: str | None, rules: folders.Rules) -> Folder:
+    """List the images of shards. The ``rules`` are for archives of folders.
 
     Raises:
         ValueError: a shard cannot be used, or none has an image with a class.
     """
-    folder = Folder()
-    shards = []
-    numbers: dict[str, int] = {}
-    parts: dict[str, list[np.ndarray]] = {split: [] for split in folder.splits}
-    looks = []
-    used: set[str] = set()
-    unused: set[str] = set()
-    for number, (source, entry) in enumerate(zip(sources, _prepared(sources, options, cache), strict=True)):
-        index = shard_index.Index(entry)
-        shards.append(Shard(source.name, str(source.file), index.copy))
-        for row, cause in index.unreadable.items():
-            folder.leave_out("that cannot be read", f"{source.file}, row {row} ({cause})")
-        entries = index.entries
-        entries["shard"] = number
-        own = np.array([numbers.setdefault(label, len(numbers)) for label in index.labels], np.int32)
-        entries["label"] = own[entries["label"]]
-        splits = np.where(index.splits, index.splits, shard_index.SPLITS.index(source.split))
-        for split, found in parts.items():
-            found.append(entries[splits == shard_index.SPLITS.index(split)])
-        looks.append((number, entries["row"].copy(), index.looks))
-        used.update(index.used)
-        unused.update(index.unused)
-    folder.splits = {split: PackedImages(np.concatenate(own), shards, list(numbers)) for split, own in parts.items()}
-    folder.looks = np.concatenate([own for _, _, own in looks])
-    ends = np.cumsum([len(rows) for _, rows, _ in looks])
-
-    def name_of(place: int) -> str:
-        number, rows, _ = looks[int(np.searchsorted(ends, place, side="right"))]
-        return f"{shards[number].file}, row {rows[place - ends[number]]}"
-
-    folder.name_of_look = name_of
-    folder.classes_from = f"{len(sources):,} file(s) ({', '.join(sorted(used))})"
-    if options.needs_labels:
-        folder.skip_labels([""], _EMPTY)
-        if unused - used:
-            folder.doubts.append(f"unused columns: {listed(map(repr, sorted(unused - used)))} (--data.columns)")
-    if not any(folder.splits.values()):
-        causes = "".join(f"; {len(files):,} {why}, such as {files[0]}" for why, files in folder.left_out.items())
-        raise InputError(f"{listed((source.file for source in sources), 3)}: no usable image{causes}")
+    folder = Folder(doubts=list(found.doubts))
+    indexed = _indexed(folder, found.sources, options, cache)
+    for split in folder.splits:
+        if archives := [(source, index) for source, index in indexed if index.about.keys and source.split == split]:
+            _read_as_folder(folder, archives, rules)
+    if rules.labels is not None and not folder.tables:
+        raise InputError(f"--data.labels: is for folders of image files, and {indexed[0][0].file} is a shard")
+    labeled = [index.about for _, index in indexed if not index.about.keys]
+    for about in labeled:
+        if not about.classes and about.label_column in found.classes:
+            about.classes = found.classes[about.label_column]
+            names = {"-1": ""} | {str(number): name for number, name in enumerate(about.classes)}
+            about.labels = [names.get(label, label) for label in about.labels]
+    folder.declared = common_order(about.classes for about in labeled)
+    used = {name for about in labeled for name, is_used in about.columns.items() if is_used}
+    if used:
+        folder.classes_from = f"{len(labeled):,} file(s) ({', '.join(sorted(used))})"
+    if unused := {name for about in labeled for name in about.columns} - used:
+        folder.doubts.append(f"unused columns: {listed(map(repr, sorted(unused)))} (--data.columns)")
+    _join(folder, indexed)
+    folder.skip_labels([""], "without a class")
+    folder.refuse_empty(f"{listed((source.file for source in found.sources), 3)}: no usable image")
     return folder
 
 
-def inputs(source: Source, options: shard_index.Options, cache: str | None) -> list[tuple[int, str, Picture | None]]:
-    """Return the number, the key and the image of each row of a shard. A damaged row has no image."""
-    index = shard_index.Index(_prepared([source], options, cache)[0])
-    images = PackedImages(index.entries, [Shard(source.name, str(source.file), index.copy)], index.labels)
-    by_row = dict(zip(index.entries["row"].tolist(), images, strict=True))
-    return [(row, key, by_row.get(row)) for row, key in enumerate(index.keys, 1)]
+def _read_as_folder(folder: Folder, archives: Indexed, rules: folders.Rules) -> None:
+    """Give the images of archives the classes and splits that they have when all are unpacked into one folder."""
+    depth = layouts.depth_of_root([index.about.keys for _, index in archives], rules.classes, folder.doubts)
+    names = [name for _, index in archives for name in index.about.keys]
+    others = {index.folder / place: name for _, index in archives for name, place in index.about.others.items()}
+    # A table of labels lies within the data's folder, although the images may all lie deeper.
+    depth = min([depth, *(others[table.file].count("/") for table in tables_among(list(others), rules.columns))])
+    places = folders.places_of(folder, archives[0][0].file, names, others, rules, depth)
+    distinct = {place: number for number, place in enumerate(dict.fromkeys(places))}
+    numbers = np.array([distinct[place] for place in places])
+    splits = np.array([SPLITS.index(split) for split, _ in distinct])
+    if {split for split, _ in distinct} == {"train"}:  # the name of the archive decides
+        splits[:] = SPLITS.index(None)
+    for _, index in archives:
+        own, numbers = np.split(numbers, [index.about.rows])
+        index.entries["label"] = own[index.entries["row"] - 1]
+        index.about.labels = [label or "" for _, label in distinct]
+        index.splits = splits[index.entries["label"]]
 
 
-def _prepared(sources: Sequence[Source], options: shard_index.Options, cache: str | None) -> list[Path]:
-    from tqdm import tqdm
+def _join(folder: Folder, indexed: Indexed) -> None:
+    numbers: dict[str, int] = {}
+    slices = rows_in_slices([(source, index.about.rows) for source, index in indexed])
+    for number, ((source, index), rows) in enumerate(zip(indexed, slices, strict=True)):
+        for row, cause in index.about.unreadable.items():
+            folder.leave_out("that cannot be read", f"{source.file}, row {row} ({cause})")
+        own = np.array([numbers.setdefault(label, len(numbers)) for label in index.about.labels], np.int32)
+        index.entries["shard"] = number
+        index.entries["label"] = own[index.entries["label"]]
+        index.splits[(index.splits == 0) | source.is_asked_for] = SPLITS.index(source.split)
+        index.splits[(index.entries["row"] <= rows.start) | (index.entries["row"] > rows.stop)] = SPLITS.index(None)
+    entries = np.concatenate([index.entries for _, index in indexed])
+    images = PackedImages(entries, [_shard(*each) for each in indexed], list(numbers))
+    splits = np.concatenate([index.splits for _, index in indexed])
+    folder.splits = {split: images[splits == SPLITS.index(split)] for split in folder.splits}
+    folder.looks = np.concatenate([index.looks for _, index in indexed])
+    folder.looked_at = images
 
+
+def inputs(sources: Sequence[Source], options: Options, cache: str | None) -> Iterator[Input]:
+    """Yield the shard, the number and the key of each row, with its image unless that is damaged."""
+    for source, index in _indexed(Folder(), sources, options, cache):
+        images = PackedImages(index.entries, [_shard(source, index)], index.about.labels)
+        by_row = dict(zip(index.entries["row"].tolist(), images, strict=True))
+        for row, key in enumerate(index.about.keys, 1):
+            yield {"file": str(source.file), "row": row} | ({"key": key} if key else {}), by_row.get(row)
+
+
+def _shard(source: Source, index: Index) -> Shard:
+    plain = index.folder.with_name(index.about.copy) if index.about.copy else source.file
+    return Shard(source.name, str(source.file), str(plain), index.about.links)
+
+
+def _indexed(folder: Folder, sources: Sequence[Source], options: Options, cache: str | None) -> Indexed:
+    """Leave out the shards without images, such as the table that img2dataset writes next to each tar file."""
+    indexed = list(zip(sources, map(Index, _prepared(sources, options, cache)), strict=True))
+    if not any(index.about.has_images for _, index in indexed):
+        raise shard_index.lacking(sources[0].file, "images", {name for _, own in indexed for name in own.about.columns})
+    for source in (source for source, index in indexed if not index.about.has_images):
+        folder.leave_out("without images", source.file)
+    return [(source, index) for source, index in indexed if index.about.has_images]
+
+
+def _prepared(sources: Sequence[Source], options: Options, cache: str | None) -> list[Path]:
     default = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "lightning_dopt", "images")
     folder = Path(cache or default).expanduser()
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # Ranks with one cache share the work: each first takes the shards that no other is at.
-        for source in tqdm(sources, "indexing images", unit="shard", delay=5, file=sys.stderr, mininterval=5):
-            shard_index.prepare(source.file, options, folder, wait=False)
+        shard_index.write_missing([source.file for source in sources], options, folder)
         return [shard_index.prepare(source.file, options, folder) for source in sources]
     except OSError as error:
-        raise InputError(
-            f"cannot index the images in {folder}: {error}; --data.cache chooses another folder"
-        ) from error
+        raise InputError(f"cannot index the images in {folder}: {error}; --data.cache chooses another") from error

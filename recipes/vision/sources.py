@@ -2,46 +2,69 @@
 
 from __future__ import annotations
 
+import glob
+import os
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
-from lightning_dopt.files import walk
+from lightning_dopt.files import is_hidden, walk
 
+from .._common.data_sets import card, hub
+from .._common.data_sets.choice import Selection, Source, Wanted, select
+from .._common.data_sets.formats import format_of
+from .._common.data_sets.layouts import FIGURES
+from .._common.data_sets.repository import Repository
 from .._common.errors import InputError
-from . import shards
-from .reading import SUFFIXES
-from .shard_rows import format_of
-
-_FIGURES = 3
-"""The images that may lie next to shards, such as those of a README."""
+from .._common.wording import listed
+from .._earlier import images as earlier
+from .reading import is_image
 
 
-def shards_of(
-    path: str, config: str | None = None, split: str | None = None, val_split: str | None = None
-) -> list[shards.Source]:
-    """Return the shards that a path means; none if it means image files.
+def shards_of(path: str, wanted: Wanted, uses: Collection[str] | None, began_earlier: bool = False) -> Selection:
+    """Return the shards that a path means; none for image files.
 
-    Raises:
-        InputError: an option of the hub's data sets is given for another path, or such a data set cannot be loaded.
+    The hub gives only those for these ``uses``, such as ``train`` and ``val``. ``None`` asks for every shard.
     """
+    everything = Wanted(wanted.config, "all")
     root = Path(path).expanduser()
-    found = _in_folder(root) if root.is_dir() else shards.named_by(path)
-    if not found and not root.exists():
-        return shards.on_hub(path, config, split, val_split)
-    for option, value in {"config": config, "split": split, "val_split": val_split}.items():
-        if value is not None:
-            raise InputError(f"--data.{option}={value}: is for data sets of the hub, and {path} is local")
-    return found
+    texts = {name: root / name for name in card.FILES if os.path.isfile(root / name)}
+    files = _shards_among(walk(root)) if root.is_dir() else _named_by(str(root))
+    if not files and not root.exists() and not format_of(root) and (name := hub.name_in(path)):
+        repository = Repository(name)
+        names = [file.as_posix() for file in _shards_among(map(Path, sorted(repository.files)))]
+        if began_earlier or not names:
+            return hub.DataSet(name, wanted.config).select(wanted)
+        return repository.select(names, wanted if uses else everything, uses or ["train"])
+    if files and not root.is_dir():
+        root = Path(os.path.commonpath([file.parent for file in files]))
+    names = [file.relative_to(root).as_posix() for file in files]
+    if began_earlier and not any(wanted):
+        return Selection(earlier.sources(root, names))
+    if not uses and wanted.config is None:
+        return Selection([Source(root / name, name, "test") for name in names])
+    return select(root, card.Card(names, texts, wanted.config), wanted if uses else everything, is_on_hub=False)
 
 
-def _in_folder(root: Path) -> list[shards.Source]:
+def _named_by(path: str) -> list[Path]:
+    """Return the shards of a file's name, of a pattern, or of a range."""
+    if os.path.exists(path):
+        names = [path]
+    elif (names := card.expanded(path)) == [path]:
+        names = [name for name in sorted(glob.glob(path, recursive=True)) if not is_hidden(os.path.basename(name))]
+    elif missing := [name for name in names if not os.path.isfile(name)]:
+        raise InputError(f"--data.path {path}: no such file: {listed(missing, 3)}")
+    return [Path(name) for name in names if os.path.isfile(name) and format_of(Path(name))]
+
+
+def _shards_among(files: Iterable[Path]) -> list[Path]:
     """An archive next to its unpacked images is no shard, and neither is a table of their labels."""
     images = 0
-    files = []
-    for file in walk(root):
-        images += file.suffix.lower() in SUFFIXES
-        if images > _FIGURES:
+    shards = []
+    for file in files:
+        images += is_image(file.suffix)
+        if images > FIGURES:
             return []
         # `datasets` keeps the results of `map` next to the files of `save_to_disk`.
         if format_of(file) and not file.name.startswith(("metadata.", "cache-")):
-            files.append(file)
-    return shards.below(root, files)
+            shards.append(file)
+    return shards

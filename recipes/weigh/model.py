@@ -70,7 +70,7 @@ class Weighing(BilevelModule):
                 "the kind of data, --method, --steps, --batch_size and --spread must be equal on all machines"
             )
         self.fingerprint = hashlib.sha256("".join(item.id for item in self.data.items).encode()).hexdigest()
-        shares = Shares(self.trainer, self.fingerprint, len(self.data.inputs))
+        shares = Shares(self.trainer, self.fingerprint, len(self.data.inputs), at_random=True)
         shares.training()  # refuses too little data
         self._own = shares.own
         # The strategy averages the ranks' losses. With this factor each example counts the same, wherever it is.

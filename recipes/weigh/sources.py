@@ -39,7 +39,7 @@ def read_images(path: str, columns: list[str] | None = None) -> Source:
     from ..vision import folders, reading
 
     root = Path(path).expanduser()
-    folder = folders.scan(root, None, columns)
+    folder = folders.scan(root, folders.Rules(columns=columns))
     folders.examine(folder, root, check=True)
     for reason, files in folder.left_out.items():
         warnings.warn(f"left out {len(files)} file(s) {reason}: {listed(files)}", stacklevel=1)

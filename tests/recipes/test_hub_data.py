@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from lightning_dopt.recipes.llm.finetune.hub import name_in
+from lightning_dopt.recipes._common.data_sets.hub import name_in
 
 from tests.support import hub
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import gzip
 import json
 import os
 import re
@@ -64,15 +65,15 @@ def test_shards_give_the_batches_of_a_folder(ending: str) -> None:
         file.write_bytes(content)
     seen = []
     for path in ("photos", "set"):
-        data = read(path)
+        data = read(path, classes=["cat", "dog"])
         config = tiny().input_for(data)
         sets = [data._dataset(data.splits[split], "val", data.classes, config, 16) for split in ("train", "val")]
         seen.append([(image.tolist(), label) for own in sets for image, label in own])
     assert len(seen[0]) == 40
     assert seen[0] == seen[1]
-    copied = sum(file.stat().st_size for file in Path("cache").rglob("images") if file.is_file())
+    copied = sum(file.stat().st_size for file in Path("cache").rglob("copy.*") if file.is_file())
     if ending != "parquet":
-        assert copied == (0 if ending == "tar" else sum(len(content) for _, content in IMAGES))
+        assert copied == sum(len(gzip.decompress(file.read_bytes())) for file in Path("set").glob("*.gz"))
 
 
 @pytest.mark.parametrize(
@@ -227,7 +228,7 @@ FROM_HUB = """
 from lightning_dopt.recipes.vision.pictures import PictureFolder
 
 data = PictureFolder("zoo/pets")
-data.setup("fit")
+data.setup("test")
 print(*(f"{len(own)}:{own[-1].label}:{own[-1].read().size}" for own in data.splits.values()))
 """
 
@@ -242,7 +243,7 @@ def test_a_data_set_of_the_hub(tmp_path: Path) -> None:
     with hub.serving("zoo/pets", files, tmp_path) as env:
         done = subprocess.run([sys.executable, "-c", FROM_HUB], env=os.environ | env, capture_output=True, text=True)
     assert done.stdout.strip() == "37:dog:(12, 12) 2:cat:(12, 12) 1:dog:(12, 12)", done.stderr
-    assert not any(file.stat().st_size for file in Path("cache/lightning_dopt/images").glob("*/images"))
+    assert not list(Path("cache").rglob("copy.*"))
 
 
 @pytest.mark.slow
@@ -253,8 +254,8 @@ def test_memory_does_not_hold_the_images(ending: str) -> None:
     peaks = []
     original = shard_rows.rows
 
-    def rows(file: Path):
-        for row in original(file):
+    def rows(*arguments):
+        for row in original(*arguments):
             peaks[-1] = max(peaks[-1], pyarrow.total_allocated_bytes() + tracemalloc.get_traced_memory()[0])
             yield row
 

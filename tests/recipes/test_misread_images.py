@@ -12,7 +12,6 @@ from PIL import Image
 
 from recipes._common.labels import doubts
 from recipes.vision import labels
-from recipes.vision.images import Picture
 from recipes.vision.masks import doubts_about_masks
 from recipes.vision.pictures import PictureFolder
 from tests.support.image_folders import save
@@ -76,7 +75,7 @@ def test_copies_that_remain_are_named(copy: str, said: str, capsys) -> None:
     ],
 )
 def test_masks_are_recognized_by_their_counterparts(names: str, are_masks: bool) -> None:
-    assert bool(doubts_about_masks([Picture("", name, name) for name in names.split()])) == are_masks
+    assert bool(doubts_about_masks(Path(), names.split())) == are_masks
 
 
 @pytest.mark.parametrize("kind", ["infrared", "pages", "cut out"])

@@ -139,6 +139,7 @@ def test_a_run_of_an_earlier_release_keeps_its_division_of_copies() -> None:
         shutil.copy(file, file.with_stem(f"{file.stem}b"))
     earlier, now = PictureFolder("photos"), PictureFolder("photos")
     earlier._separates_copies = False
+    earlier.began_earlier = True
     trainer("auto", 1, max_steps=1, callbacks=[LastCheckpoint("a")]).fit(tiny(), earlier)
     checkpoint = saved("a/last.ckpt")
     checkpoint["PictureFolder"] = {"sites": checkpoint["PictureFolder"]["sites"]}
@@ -248,3 +249,10 @@ def test_a_sharded_run_is_compared_before_it_is_loaded(first: str, second: str, 
     dopt(f"{IMAGES} --trainer.strategy {first} --trainer.max_steps 3")
     line = refusal(f"{IMAGES} --allow_changes --trainer.strategy {second}", capsys)
     assert all(part in line for part in (said, "--name", "dopt export", LAST))
+
+
+def test_a_recipe_that_ends_before_its_first_validation_is_exported(capsys) -> None:
+    dopt("fit -c vision/mlp --trainer.devices 1 --trainer.max_steps 2 --trainer.val_check_interval 5 --name a")
+    capsys.readouterr()
+    dopt("export runs/a model")
+    assert "step 2" in capsys.readouterr().out

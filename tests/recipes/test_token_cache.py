@@ -122,7 +122,7 @@ def test_workers_give_the_examples_notes_and_errors_of_one_process(tmp_path: Pat
     file.write_text(file.read_text() + "".join(f'{{"text": "Text {k}"}}\n' for k in range(40)))
     alone = read(file)
     monkeypatch.setattr(parallel, "_BATCH", 50)
-    monkeypatch.setattr(parallel, "_cores", lambda: 2)
+    monkeypatch.setattr(parallel, "cores", lambda: 2)
     random = torch.get_rng_state()
     together = read(file)
     assert (together.fingerprint, together.examples.about) == (alone.fingerprint, alone.examples.about)

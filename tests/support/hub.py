@@ -16,8 +16,8 @@ COMMIT = "a" * 40
 
 
 @contextmanager
-def serving(name: str, files: dict[str, bytes], cache: Path) -> Iterator[dict[str, str]]:
-    """Serve one data set with files at its top level. Yield the variables with which a new process reaches no other host."""
+def serving(name: str, files: dict[str, bytes], cache: Path, sent: list[str] | None = None) -> Iterator[dict[str, str]]:
+    """Serve one data set, and note downloads in ``sent``. Yield the variables with which a new process reaches no other host."""
     entries = {
         path: {"type": "file", "path": path, "size": len(content), "oid": hashlib.sha1(content).hexdigest()}
         for path, content in files.items()
@@ -35,6 +35,8 @@ def serving(name: str, files: dict[str, bytes], cache: Path) -> Iterator[dict[st
             elif path.startswith(f"/api/datasets/{name}/paths-info/"):
                 self.reply([entries[each] for each in asked.get("paths", ()) if each in entries])
             elif file and file[1] in files:
+                if sent is not None and self.command == "GET":
+                    sent.append(file[1])
                 self.reply(files[file[1]])
             else:
                 self.reply({}, error="EntryNotFound" if f"/{name}/" in path else "RepoNotFound")

@@ -250,11 +250,19 @@ class AtSite(BaseStrategy):
             path = self._restart.choose(path, self._run(partial(self._of_stored_model, "creator")))
         return super().agree_on_checkpoint(trainer, path)
 
+    def stored_facts(self) -> dict[str, Any] | None:
+        """Return the ``shared_facts()`` that the run began with; ``None`` for a new run. Collective, from ``setup`` on."""
+        return self._run(partial(self._of_stored_model, "facts"))
+
     async def _of_stored_model(self, entry: str) -> Any:
         """Return an entry of the description of the run's model; ``None`` if the run has no model yet."""
         assert self._rounds is not None
         model = await self._rounds.entry.source.read_whole(MODEL)
-        return None if model is None else json.loads(model)[entry]
+        if model is None:
+            return None
+        description = json.loads(model)
+        description.setdefault("facts", {})  # the first releases stored none
+        return description[entry]
 
     @override
     def setup(self, trainer: Any) -> None:

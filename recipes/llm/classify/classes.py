@@ -13,13 +13,14 @@ EMPTY = ("NaN", "nan", "NAN", "<NA>", "#N/A", "\\N")
 """What numpy, pandas, spreadsheets and databases write into an empty cell."""
 
 
-def agree(trained: set[str], validated: set[str], given: Sequence[str] | None) -> list[str]:
+def agree(trained: set[str], validated: set[str], given: Sequence[str] | None, declared: Sequence[str]) -> list[str]:
     """Return the classes in the order of their logits.
 
     Args:
         trained: The labels in the training examples of all ranks.
         validated: Those for validation.
         given: The option ``classes``.
+        declared: All classes as the data set numbers them, if it does.
 
     Raises:
         InputError: the classes cannot be what is meant.
@@ -33,7 +34,7 @@ def agree(trained: set[str], validated: set[str], given: Sequence[str] | None) -
         plain = unicodedata.normalize("NFKC", label).casefold().rstrip(".")
         if (other := spelled.setdefault(plain, label)) != label:
             raise InputError(f"a class is spelled {other!r} and {label!r}: change one, or list both in --data.classes")
-    if untrained := sorted(validated - trained):
+    if not declared and (untrained := sorted(validated - trained)):
         raise InputError(
             f"only validation has the class {untrained[0]!r}; if that is intended, list all in --data.classes"
         )
@@ -41,4 +42,4 @@ def agree(trained: set[str], validated: set[str], given: Sequence[str] | None) -
         raise InputError(
             f"found only one class, {min(trained)!r}: add examples of others, or list all in --data.classes"
         )
-    return in_order(trained)
+    return list(declared) or in_order(trained)

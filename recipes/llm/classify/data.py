@@ -21,7 +21,7 @@ from ..._common.classifier import build_network
 from ..._common.data_sharing import PAD, can_compare, gather
 from ..._common.errors import InputError
 from ..._common.given_classes import spelled
-from ..._common.labels import doubts, label_name
+from ..._common.labels import as_declared, common_order, doubts, doubts_about_absent, label_name
 from ..._common.wording import listed
 from ..finetune import files, preview, rows
 from ..finetune.data import TextData
@@ -48,7 +48,8 @@ class LabeledTexts(TextData):
         max_val: The largest number of examples that is held out.
         columns: The text, a second one if there are pairs, and the label; ``None`` recognizes the usual names.
             For a table without a header, their positions from 0.
-        classes: All classes, in the order of their logits; ``None`` takes the sorted labels of all ranks.
+        classes: All classes, in the order of their logits; ``None`` takes those of a ``ClassLabel``, or else the sorted
+            labels of all ranks.
         context: The largest number of tokens in an example; ``None`` means 1024, or the model's limit if that is lower.
         batch_size: Examples in a batch of each rank.
         encoding: Encoding of files without a byte order mark; ``None`` means UTF-8 or UTF-16.
@@ -116,6 +117,8 @@ class LabeledTexts(TextData):
             raise InputError(f"--data.classes={classes}: must name at least two classes, each once")
         self.classes: list[str] = []
         """The classes of all ranks, after ``setup``."""
+        self.found: set[str] = set()
+        """Those that a model must know. A data set may declare more than it has examples of."""
 
     def _find(self, path: str, option: str, whole: bool) -> dict[str, list[Path]]:
         """Also recognize a folder for each class, and leave out a list of classes that comes with the tables."""
@@ -183,6 +186,9 @@ class LabeledTexts(TextData):
         if stage == "test":
             tested = {label for labels in gather(self.trainer, list(_counts(self.test))) for label in labels}
             self.classes = list(dict.fromkeys([*spelled(self._given or (), tested), *sorted(tested)]))
+            self.found = set(self.classes)
+            if self._given is None:
+                self.classes = self._as_declared() or self.classes
         else:
             self._agree(trains=stage == "fit")
             rank_zero_info(f"{len(self.classes)} classes: {listed(self.classes, 20)}")
@@ -194,8 +200,12 @@ class LabeledTexts(TextData):
             raise InputError("--data.classes differs between the ranks")
         trained, validated = ({label for rank in ranks for label in rank[k]} for k in range(2))
         given = None if self._given is None else spelled(self._given, trained | validated)
-        self.classes = agree(trained if trains else trained | validated, validated, given)
+        self.found = {*trained, *validated, *(given or ())}
+        declared = self._as_declared()
+        self.classes = agree(trained if trains else trained | validated, validated, given, declared)
         if given is None:
+            for doubt in doubts_about_absent(declared, trained):
+                warnings.warn(f"{self.path}: {doubt}", stacklevel=1)
             for doubt in doubts(self.classes):
                 warnings.warn(
                     f"{self.path}: {doubt}; if that is intended, list the classes in --data.classes", stacklevel=1
@@ -207,9 +217,20 @@ class LabeledTexts(TextData):
             message = f"{self.path}: {len(single)} class(es) have only one example: {listed(single)}"
             warnings.warn(f"{message}; is it a typo, or a row of totals?", stacklevel=1)
 
+    def _as_declared(self) -> list[str]:
+        """Return the classes as the files number them. Their tokens may come from the cache, so each is opened for that."""
+        orders = []
+        for file in () if self.began_earlier else self._files:
+            if files.format_of(file) in ("parquet", "arrow"):
+                columns = LabeledColumns(self.columns.names)
+                next(rows.records(file, columns, self.encoding), None)
+                orders.append(columns.declared())
+        declared = common_order(gather(self.trainer, common_order(orders)))
+        return as_declared(self.found, declared, self._no_labels())
+
     def shared_facts(self) -> dict[str, Any]:
         """Return what all sites must agree on, by the option that sets it."""
-        return {"--data.classes": self.classes}
+        return super().shared_facts() | {"--data.classes": self.classes}
 
     def card_facts(self) -> dict[str, Any]:
         """See ``TextData``."""
@@ -249,7 +270,7 @@ class LabeledTexts(TextData):
         assert self.trainer is not None
         self.trainer.lightning_module.require_classes()  # type: ignore[operator]
         known: Any = self.trainer.lightning_module.label_names  # which may be those of a checkpoint
-        if unknown := sorted(set(self.classes) - set(known)):
+        if unknown := sorted(self.found - set(known)):
             raise InputError(
                 f"{self.test_path or self.path}: the model does not know the class {unknown[0]!r}, only {listed(known)}; "
                 "rename it, or skip it with --data.ignore_labels"

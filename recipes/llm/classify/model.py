@@ -126,6 +126,8 @@ class TextClassifier(Classifier):
         classes = getattr(data, "classes", [])
         if stage in ("test", "predict"):
             classes = network.trained_classes(self.name) or classes
+        elif stage == "validate" and data.found == set(network.trained_classes(self.name)):
+            classes = [name for name in classes if name in data.found]  # other classes would replace its head
         if len(classes) > 1:  # otherwise a checkpoint has them
             on_every_rank(self.trainer, lambda: self._build(classes))
 

@@ -131,6 +131,10 @@ class LabeledColumns(Columns):
             features = json.loads(metadata[b"huggingface"])["info"]["features"].items()
             self._classes = {normalized(name): kind["names"] for name, kind in features if "names" in kind}
 
+    def declared(self) -> list[str]:
+        """Return the names of the numbered classes in the file that a record was last read from."""
+        return next((names for column, names in self._classes.items() if column in self.used), [])
+
     def record(self, row: Any) -> Any:
         """Convert a row into :class:`Labeled`; ``None`` if it is empty.
 

@@ -19,7 +19,7 @@ from typing_extensions import override
 from lightning_dopt.callbacks import DifferentialPrivacy
 from lightning_dopt.data import PartitionSampler, PoissonSampler
 from lightning_dopt.files.terminal import printable
-from lightning_dopt.lightning import LightningDataModule, rank_zero_info, rank_zero_warn
+from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.tools import check_float, check_int
 
 from ..._common.continuing import continuing
@@ -29,6 +29,7 @@ from ..._common.errors import InputError
 from ..._common.resuming import another_run, compare
 from ..._common.splits import NO_TEST_SPLIT, split_of_path
 from ..._common.wording import listed
+from ..._earlier.runs import VersionedData
 from . import cache, files, parallel, preview, private_data, rows, sources
 from .copies import Copies
 from .dataset import Split, collate
@@ -45,7 +46,7 @@ _READER = 5
 """The version of the reader. Raise it when the same files may give other tokens: earlier runs then continue with a warning."""
 
 
-class TextData(LightningDataModule):
+class TextData(VersionedData):
     """Reads and tokenizes files for a :class:`CausalLM`.
 
     Ranks with equal data divide it; a rank with other data reads all of its own. An epoch ends when every rank has read its
@@ -198,6 +199,7 @@ class TextData(LightningDataModule):
     @override
     def setup(self, stage: str) -> None:
         """Tokenize the files, and agree with the other ranks on who reads what. Collective."""
+        self._look_ahead(stage)
         assert self.trainer is not None
         module: Any = self.trainer.lightning_module
         callbacks: list[Any] = self.trainer.callbacks  # type: ignore[attr-defined]
@@ -225,7 +227,7 @@ class TextData(LightningDataModule):
             privacy.private_validation |= any(gather(self.trainer, not self._val_files))
         else:
             self._declare()
-        self._shares = Shares(self.trainer, self.train.fingerprint, len(self._rows))
+        self._shares = Shares(self.trainer, self.train.fingerprint, len(self._rows), at_random=not self.began_earlier)
         self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
         self._shares.training()  # refuses too little data
         self._compare_ranks()
@@ -561,6 +563,7 @@ class TextData(LightningDataModule):
             "fingerprints": self._fingerprints,
             "reader": _READER,
             "separates_copies": self._separates_copies,
+            **self.mark(),
         }
 
     @override
@@ -575,6 +578,8 @@ class TextData(LightningDataModule):
             return
         before, now = ({"packing": False} | state["options"] for state in (state_dict, self.state_dict()))
         compare(trainer, *({f"--data.{name}": options[name] for name in before} for options in (before, now)))
+        if self._follow(state_dict):
+            self.setup("fit")
         # A run of an earlier release keeps its division of duplicates, unless the strategy has its loaders already.
         if not state_dict.get("separates_copies") and not trainer.strategy.restore_checkpoint_after_setup:
             self._separates_copies = False

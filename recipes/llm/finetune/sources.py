@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from ..._common.data_sets import hub, names
 from ..._common.errors import InputError
 from ..._common.splits import split_of
-from . import files, hub
+from ..._common.wording import listed
+from . import files
 
 Find = Callable[[str, str, bool], dict[str, list[Path]]]
 """Takes a path, the name of its option, and whether all files are for training. Returns the files of each split."""
@@ -53,9 +56,21 @@ def choose(
         )
     else:
         found = _find_all(find, paths, "--data.path", whole=split == "all")
+        _warn_about_shards(found, is_meant=split == "all" or len(paths) > 1)
     if val_path is None:
         return found
     return _with_validation(found, val_path, find)
+
+
+def _warn_about_shards(found: SourceFiles, is_meant: bool) -> None:
+    """Name missing shards, and several splits in training unless that ``is_meant``."""
+    counted = [file.as_posix() for file in found.train + found.val if names.COUNTED.search(file.name)]
+    doubts = names.doubts_about_count(counted)
+    series = names.series_in([file.as_posix() for file in found.train])
+    if len(series) > 1 and not is_meant:
+        doubts.append(f"training joins {listed(series)}; to choose one, pass --data.path '{series[0]}-*'")
+    for doubt in doubts:
+        warnings.warn(doubt, stacklevel=1)
 
 
 def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool) -> list[Path]:

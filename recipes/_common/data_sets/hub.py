@@ -14,16 +14,16 @@ from typing import Any
 from lightning_dopt.files import first_line
 from lightning_dopt_command import atomic
 
-from ..._common.errors import InputError
-from ..._common.splits import split_of
-from ..._common.wording import listed
-from .files import format_of
+from ..errors import InputError
+from .choice import Selection, Source, Wanted, choose, named
 
 _PREFIX = re.compile(r"hf://(datasets/)?|https://huggingface\.co/datasets/")
 
 
 def name_in(path: str) -> str | None:
     """Return the name of the data set that a path means, or ``None`` if it is local or looks like a mistyped local path."""
+    from ...llm.finetune.files import format_of
+
     if prefix := _PREFIX.match(path):
         return path[prefix.end() :].rstrip("/")
     is_owner_and_name = re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", path)
@@ -61,21 +61,20 @@ class DataSet:
         Raises:
             InputError: the names do not tell which split to train on.
         """
-        if split is None:
-            candidates = self.named("train") or self.splits
-            if len(candidates) > 1:
-                raise InputError(f"--data.path={self.name}: has the splits {listed(self.splits)}; set --data.split")
-            split = candidates[0]
-        if val_split is None and split != "all":
-            trained = re.findall(r"[\w.]+", split)
-            val_split = next((name for name in self.named("val") if name not in trained), None)
-        return split, val_split
+        chosen = choose(self.splits, split, val_split, are_declared=True)
+        return chosen["train"], chosen.get("val")
 
     def named(self, kind: str) -> list[str]:
         """Return the splits that are named for ``train``, ``val`` or ``test``."""
-        if kind in self.splits:
-            return [kind]
-        return [name for name in self.splits if split_of(name) == kind]
+        return named(self.splits, kind)
+
+    def select(self, wanted: Wanted) -> Selection:
+        """Return the files of the chosen splits."""
+        sources = []
+        for use, split in choose(self.splits, wanted.split, wanted.val_split, are_declared=True).items():
+            files = self.files(split, "--data.val_split" if use == "val" else "--data.split")
+            sources += [Source(file, f"{split}/{number}", use) for number, file in enumerate(files)]
+        return Selection(sources)
 
     def files(self, split: str, option: str) -> list[Path]:
         """Return the files of a split, which may be a slice such as ``train[:1000]``.

@@ -1,4 +1,4 @@
-"""The private parts of ``datasets`` that this recipe uses."""
+"""The private parts of ``datasets`` with which earlier runs read tar files."""
 
 from __future__ import annotations
 

@@ -1,0 +1,145 @@
+"""What a data set says about itself, in the header of its ``README.md`` or in the ``_info.json`` of timm."""
+
+from __future__ import annotations
+
+import glob
+import json
+import posixpath
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import yaml
+from fsspec.utils import glob_translate
+
+from lightning_dopt.files import first_line, read_text
+
+from ..errors import InputError
+from ..wording import listed
+
+FILES = ("README.md", "_info.json", "info.json")
+_RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
+
+
+def expanded(pattern: str) -> list[str]:
+    """Return the names in a range such as ``train-{000..127}.tar``. Any other name stands for itself."""
+    numbers = _RANGE.search(pattern)
+    if numbers is None:
+        return [pattern]
+    first, last = numbers.groups()
+    return [_RANGE.sub(f"{k:0{len(first)}}", pattern, count=1) for k in range(int(first), int(last) + 1)]
+
+
+class Card:
+    """The files, the splits and the classes of one configuration.
+
+    Args:
+        names: The paths of all shards within the data set.
+        texts: Those of :data:`FILES` that it has, by their names.
+        config: The option ``--data.config``. If the data set lists no configurations, it names a subfolder.
+
+    Raises:
+        InputError: there is no such configuration, or there are several without a default.
+    """
+
+    def __init__(self, names: Sequence[str], texts: Mapping[str, Path], config: str | None) -> None:
+        self.names = list(names)
+        """The shards that belong to no other configuration."""
+        self.splits: dict[str, list[str]] = {}
+        """The shards of each split; empty if only their names tell that."""
+        self.classes: dict[str, list[str]] = {}
+        """For each column of numbered classes, their names."""
+        self.missing: list[str] = []
+        self.doubts: list[str] = []
+        self._config = config
+        self._has_configs = False
+        for name, file in texts.items():
+            try:
+                if name == "README.md":
+                    self._read_header(file)
+                elif not self.splits:
+                    self._read_info(file)
+            except InputError:
+                raise
+            except (ValueError, TypeError, KeyError, AttributeError, yaml.YAMLError) as error:
+                self.doubts.append(f"{file} is not understood ({first_line(error)}); the files' names give the splits")
+        if config not in (None, "default") and not self._has_configs:
+            self.names = [name for name in names if config in name.split("/")[:-1]]
+            if not self.names:
+                raise InputError(f"--data.config={config}: no such configuration or subfolder has shards")
+
+    def _read_header(self, file: Path) -> None:
+        found = re.match(r"\s*---\s*\n(.*?)\n---", read_text(file), re.DOTALL)
+        # This loader keeps a class named `no` or `01` as it is written.
+        header = (found and yaml.load(found[1], yaml.BaseLoader)) or {}
+        self._choose({each["config_name"]: each for each in header.get("configs", ())})
+        infos = _as_list(header.get("dataset_info", []))
+        for info in infos:
+            is_only = len(infos) == 1 and self._config is None
+            if not is_only and info.get("config_name", self._config) != self._config:
+                continue
+            for feature in info.get("features", ()):
+                if isinstance(feature.get("dtype"), dict) and "class_label" in feature["dtype"]:
+                    names = feature["dtype"]["class_label"]["names"]
+                    if isinstance(names, dict):
+                        names = [names[number] for number in sorted(names, key=int)]
+                    self.classes[feature["name"]] = names
+
+    def _choose(self, configs: Mapping[str, Any]) -> None:
+        patterns = {name: _patterns(each) for name, each in configs.items()}
+        files = {
+            name: {file for own in splits.values() for file in self._matching(own)} for name, splits in patterns.items()
+        }
+        present = [name for name in configs if files[name]]  # a download may have only some
+        if not present:
+            return
+        self._has_configs = True
+        if self._config is None:
+            marked = [name for name in present if configs[name].get("default", "").lower() == "true"]
+            self._config = present[0] if len(present) == 1 else next(iter(marked), "default")
+        if self._config not in present:
+            raise InputError(f"set --data.config to one of the data set's configurations: {listed(present, 30)}")
+        own = files[self._config]
+        if "" in patterns[self._config]:
+            self.names = sorted(own)
+            return
+        self.names = sorted(own | set(self.names).difference(*files.values()))
+        self._declare(patterns[self._config])
+
+    def _read_info(self, file: Path) -> None:
+        info = json.loads(read_text(file))
+        patterns = {}
+        for split, about in info.get("splits", {}).items():
+            if not about.get("alt_label"):  # such a split has the files of another one
+                patterns[split] = [name for each in _as_list(about["filenames"]) for name in expanded(each)]
+        self._declare(patterns)
+
+    def _declare(self, patterns: Mapping[str, list[str]]) -> None:
+        self.splits = {split: files for split, own in patterns.items() if (files := self._matching(own))}
+        wanted = [pattern for split, own in patterns.items() if split != "test" for pattern in own]
+        self.missing = [pattern for pattern in wanted if not self._matching([pattern])]
+
+    def _matching(self, patterns: Sequence[str]) -> list[str]:
+        found = []
+        for pattern in patterns:
+            if glob.has_magic(pattern):
+                found += filter(re.compile(glob_translate(pattern)).match, self.names)
+            elif pattern in self.names:
+                found.append(pattern)
+        return list(dict.fromkeys(found))
+
+
+def _patterns(config: Mapping[str, Any]) -> dict[str, list[str]]:
+    """Return the patterns of each split. Those of a configuration that names no files have the key ``""``."""
+    entries = config.get("data_files", [{"split": "", "path": "**"}])
+    patterns: dict[str, list[str]] = {}
+    for entry in _as_list(entries):
+        named = entry if isinstance(entry, dict) else {"split": "train", "path": entry}
+        paths = (posixpath.join(config.get("data_dir", ""), path) for path in _as_list(named["path"]))
+        patterns.setdefault(named["split"], []).extend(map(posixpath.normpath, paths))
+    return patterns
+
+
+def _as_list(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]

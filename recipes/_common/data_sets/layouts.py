@@ -1,0 +1,99 @@
+"""Tell the split and the class of each image from the folders that it lies in."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
+from itertools import count
+from pathlib import PurePosixPath
+
+from ..splits import split_of, split_of_path
+from ..wording import listed
+
+Place = tuple[str, str | None]
+"""The split of an image, and its class if a folder names one."""
+FIGURES = 3
+"""The images that may lie next to the data, such as those of a README."""
+
+
+def depth_of_root(archives: Sequence[Sequence[str]], classes: Collection[str], doubts: list[str]) -> int:
+    """Count the folders around the data in archives with these images: ``tar -cf photos.tar photos`` adds one."""
+    counts = [Counter(name.rpartition("/")[0] for name in names) for names in archives]
+    folders = [(k, PurePosixPath(path).parts, size) for k, own in enumerate(counts) for path, size in own.items()]
+    few = max(FIGURES, sum(map(len, archives)) // 10)
+    for depth in count():
+        tops = {(k, names[depth]) for k, names, _ in folders if len(names) > depth}
+        roots = sorted({top for _, top in tops})
+        deeper = {k for k, names, _ in folders if len(names) > depth + 1}
+        outside = sum(size for _, names, size in folders if len(names) <= depth + 1)
+        has_meaning = any(top in classes for top in roots) or len(set(map(split_of, roots))) > 1
+        if has_meaning or outside > few or not len(tops) == len(deeper) == len(archives):
+            break
+        if len(roots) > 1:
+            doubts.append(f"the folders {listed(roots, 3)} hold the classes; if they are classes, set --data.classes")
+    return depth
+
+
+def places(paths: Collection[str], classes: Collection[str], depth: int) -> dict[str, Place]:
+    """Read the layouts ``CLASS/``, ``SPLIT/CLASS/`` and ``CLASS/SPLIT/``, with images at any depth below.
+
+    Args:
+        paths: The folders that have images.
+        classes: Names that are classes, although they look like splits.
+        depth: See :func:`depth_of_root`.
+    """
+    folders = [_without_repetition(PurePosixPath(path).parts[depth:]) for path in paths]
+    inner: dict[str, set[str]] = defaultdict(set)
+    for names in filter(None, folders):
+        inner[names[0]].update(names[1:2])
+    splits = _splits(inner, classes)
+    has_train = "train" in splits.values()
+    # Within a class, "train" may also be a kind of it.
+    divided = any({"train"} < {split_of(name, alone=True) for name in names} - {None} for names in inner.values())
+
+    def place(path: str, names: Sequence[str]) -> Place:
+        if not names:
+            return "train", None
+        if names[0] in splits:
+            return splits[names[0]], names[1] if len(names) > 1 else None
+        if has_train:
+            return "train", None
+        within = split_of(names[1], alone=True) if divided and len(names) > 1 else None
+        return within or split_of_path(path.split("/")[:depth], alone=True) or "train", names[0]
+
+    return {path: place(path, names) for path, names in zip(paths, folders, strict=True)}
+
+
+def doubts_about_splits(found: dict[str, Place], classes: Collection[str], depth: int) -> list[str]:
+    """Name the first folders that are classes, although they are named like splits."""
+    paths = [(path.split("/")[depth:], label) for path, (split, label) in found.items() if split == "train"]
+    tops = {names[0] for names, label in paths if names[:1] == [label] != names[1:2]}
+    advice = "is treated as a class, not a split; if that is intended, set --data.classes"
+    return [f"the folder {top!r} {advice}" for top in sorted(tops - {*classes}) if split_of(top, alone=True)]
+
+
+def _without_repetition(names: Sequence[str]) -> Sequence[str]:
+    """Unpacking ``train.zip`` often gives ``train/train/CLASS/``. With fewer folders, the second is a class."""
+    return names[1:] if len(names) > 2 and names[0] == names[1] and split_of(names[0]) else names
+
+
+def _splits(inner: dict[str, set[str]], classes: Collection[str]) -> dict[str, str]:
+    """Return the first folders that are splits. "train" may also be a class, next to "bus".
+
+    Args:
+        inner: The subfolders of each first folder.
+        classes: Names that are no splits.
+    """
+    named = {top: split for top in inner if top not in classes and (split := split_of(top))}
+    others = inner.keys() - named.keys()
+    plain = all(split_of(top, alone=True) for top in named)
+    several = len(set(named.values())) > 1
+    if not others and (plain or several):
+        return named
+    trained = {name for top, split in named.items() if split == "train" for name in inner[top]}
+    if trained and (several or (len(trained) > 1 and any(trained == inner[top] for top in others))):
+        return named
+    if several and plain and "train" in named.values():
+        return named
+    # Next to the classes, a folder with some of them again.
+    return {top: split for top, split in named.items() if split != "train" and inner[top] & others}

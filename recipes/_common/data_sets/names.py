@@ -1,0 +1,65 @@
+"""What the names of shards say: their splits, and their number."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from pathlib import PurePosixPath
+
+from ..splits import split_of, split_of_path
+from ..wording import listed
+
+COUNTED = re.compile(r"[-_](\d+)-of-(\d+)")
+_NUMBERED = re.compile(r"(.*?)(\d+)(\.[a-z][^/]*)")
+
+
+def shared_depth(names: Collection[str]) -> int:
+    """Count the folders that all these files lie in."""
+    folders = {posixpath.dirname(name) for name in names} or {""}
+    return len(PurePosixPath(posixpath.commonpath(list(folders))).parts)
+
+
+def splits_by_names(names: Sequence[str]) -> dict[str, list[str]]:
+    """Sort the paths of shards into splits, such as ``motion_blur`` for ``data/motion_blur-00000-of-00002.parquet``."""
+    paths = [name.split("/") for name in names]
+    shared = shared_depth(names)
+    kinds = [split_of_path(path) for path in paths]
+    has_train = "train" in kinds
+    splits = defaultdict(list)
+    for name, path, kind in zip(names, paths, kinds, strict=True):
+        stem, *count = COUNTED.split(path[-1])
+        if count and stem != "data" and split_of(stem) == kind:  # `save_to_disk` names each file "data"
+            split = stem
+        elif kind or not has_train:
+            split = kind or "train"
+        else:
+            split = path[shared].partition(".")[0].rstrip("-_0123456789") or "other"
+        splits[re.sub(r"[^\w.]", "_", split)].append(name)
+    return dict(splits)
+
+
+def series_in(names: Sequence[str]) -> list[str]:
+    """Return what stands before counts such as ``-00000-of-00002``. Each is a whole split of some data set."""
+    return sorted({COUNTED.split(name)[0] for name in names if COUNTED.search(name)})
+
+
+def doubts_about_count(names: Sequence[str], missing: Sequence[str] = ()) -> list[str]:
+    """Name the shards that are known to be ``missing``, or that the numbers in the other names imply."""
+    series = defaultdict(set)
+    for name in names:
+        if found := COUNTED.search(name):
+            series[name[: found.start(1)], len(found[1]), f"-of-{found[2]}", int(found[2])].add(int(found[1]))
+        elif found := _NUMBERED.fullmatch(name):
+            series[found[1], len(found[2]), found[3], 0].add(int(found[2]))
+    implied = []
+    for (before, digits, after, count), numbers in series.items():
+        first = int(count in numbers) if count else min(numbers)
+        expected = range(first, first + count if count else max(numbers))
+        if count or (first <= 1 and len(expected) < 2 * len(numbers)):  # other numbers may be years or classes
+            implied += [f"{before}{number:0{digits}}{after}" for number in expected if number not in numbers]
+    missing = [*missing, *(name for name in implied if not any(known.startswith(name) for known in missing))]
+    if not missing:
+        return []
+    return [f"{len(missing):,} shard(s) are missing: {listed(missing, 3)}; add them, unless other machines have them"]
