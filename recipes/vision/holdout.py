@@ -45,11 +45,19 @@ def held_out(draws: np.ndarray, labels: np.ndarray, fraction: float, content: np
     if content is not None:
         # The first name stands for its copies, so that an image with many is not likelier to be held out.
         _, firsts = np.unique(content, return_index=True)
-        firsts = firsts[~np.isin(content[firsts], _with_several_labels(labels, content))]
+        firsts = firsts[~_is_among(content[firsts], _with_several_labels(labels, content))]
         chosen = _first_of_each_class(order[np.isin(order, firsts)], labels, fraction)
         if chosen:
-            return np.isin(content, content[chosen])
+            return _is_among(content, content[chosen])
     return np.isin(np.arange(len(draws)), _first_of_each_class(order, labels, fraction))
+
+
+def _is_among(hashes: np.ndarray, others: np.ndarray) -> np.ndarray:
+    """Do what ``np.isin`` does, which takes seconds for a million hashes."""
+    if not len(hashes) or not len(others):
+        return np.zeros(len(hashes), bool)
+    others = np.sort(others)
+    return others.take(others.searchsorted(hashes), mode="clip") == hashes
 
 
 def _first_of_each_class(order: np.ndarray, labels: np.ndarray, fraction: float) -> list[int]:
@@ -72,7 +80,7 @@ def doubts_about_copies(splits: Mapping[str, Sequence[Picture]], content: Mappin
     """Name the copies that make a score too good, and those that contradict each other."""
     doubts = []
     for split, purpose in (("val", "validation"), ("test", "testing")):
-        leaked = np.flatnonzero(np.isin(content[split], content["train"]))
+        leaked = np.flatnonzero(_is_among(content[split], content["train"]))
         if len(leaked):
             original = splits["train"][int(np.argmax(content["train"] == content[split][leaked[0]]))]
             doubts.append(

@@ -10,13 +10,17 @@ _MASK = re.compile(
     r"masks?|seg|segs|segmentations?(class|object)?|segmaps?|annotations?|annot|labels?|labelids|gt|gtfine|groundtruths?"
     r"|truths?|trimaps?"
 )
+_STEMS = ("mask", "seg", "annot", "label", "gt", "truth", "trimap")
+"""Each of those words has one of these, which are found quickly among millions of names."""
 _NEUTRAL = re.compile(r"(jpeg)?images?|imgs?|ground|leftimg8bit|sat")
 """Words in which the path of an image may differ from that of its mask."""
 
 
 def doubts_about_masks(root: Path, names: Sequence[str]) -> list[str]:
     """Return a warning if images have counterparts that are named as their masks."""
-    if not any(map(_MASK.fullmatch, set(re.findall("[a-z]{2,}", " ".join(names).lower())))):  # fast for millions
+    text = " ".join(names).lower()
+    has_stem = any(stem in text for stem in _STEMS)
+    if not has_stem or not any(map(_MASK.fullmatch, set(re.findall("[a-z]{2,}", text)))):
         return []
     masks = [name for name in names if any(map(_MASK.fullmatch, _words(name)))]
     by_name = {_without_kind(name): name for name in {*names} - {*masks}}

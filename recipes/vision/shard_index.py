@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -77,6 +78,7 @@ class Index:
             self.splits = arrays["splits"]
             self.looks = arrays["looks"]
             self.about = About(**json.loads(arrays["about"].item()))
+        self.about.labels = list(map(sys.intern, self.about.labels))  # a thousand shards repeat the same names
 
 
 def write_missing(files: Sequence[Path], options: Options, cache: Path) -> None:

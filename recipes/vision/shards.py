@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from itertools import count
 from pathlib import Path
 
 import numpy as np
@@ -62,25 +64,26 @@ def _read_as_folder(folder: Folder, archives: Indexed, rules: folders.Rules) -> 
     # A table of labels lies within the data's folder, although the images may all lie deeper.
     depth = min([depth, *(others[table.file].count("/") for table in tables_among(list(others), rules.columns))])
     places = folders.places_of(folder, archives[0][0].file, names, others, rules, depth)
-    distinct = {place: number for number, place in enumerate(dict.fromkeys(places))}
-    numbers = np.array([distinct[place] for place in places])
+    distinct: dict[layouts.Place, int] = defaultdict(count().__next__)
+    numbers = np.fromiter(map(distinct.__getitem__, places), np.int32)
+    labels = [label or "" for _, label in distinct]
     splits = np.array([SPLITS.index(split) for split, _ in distinct])
     if {split for split, _ in distinct} == {"train"}:  # the name of the archive decides
         splits[:] = SPLITS.index(None)
     for _, index in archives:
         own, numbers = np.split(numbers, [index.about.rows])
         index.entries["label"] = own[index.entries["row"] - 1]
-        index.about.labels = [label or "" for _, label in distinct]
+        index.about.labels = labels
         index.splits = splits[index.entries["label"]]
 
 
 def _join(folder: Folder, indexed: Indexed) -> None:
-    numbers: dict[str, int] = {}
+    numbers: dict[str, int] = defaultdict(count().__next__)
     slices = rows_in_slices([(source, index.about.rows) for source, index in indexed])
     for number, ((source, index), rows) in enumerate(zip(indexed, slices, strict=True)):
         for row, cause in index.about.unreadable.items():
             folder.leave_out("that cannot be read", f"{source.file}, row {row} ({cause})")
-        own = np.array([numbers.setdefault(label, len(numbers)) for label in index.about.labels], np.int32)
+        own = np.fromiter(map(numbers.__getitem__, index.about.labels), np.int32)
         index.entries["shard"] = number
         index.entries["label"] = own[index.entries["label"]]
         index.splits[(index.splits == 0) | source.is_asked_for] = SPLITS.index(source.split)

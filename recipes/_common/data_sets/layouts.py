@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
+from functools import cache
 from itertools import count
 from pathlib import PurePosixPath
 
@@ -18,16 +19,24 @@ FIGURES = 3
 
 def depth_of_root(archives: Sequence[Sequence[str]], classes: Collection[str], doubts: list[str]) -> int:
     """Count the folders around the data in archives with these images: ``tar -cf photos.tar photos`` adds one."""
-    counts = [Counter(name.rpartition("/")[0] for name in names) for names in archives]
-    folders = [(k, PurePosixPath(path).parts, size) for k, own in enumerate(counts) for path, size in own.items()]
     few = max(FIGURES, sum(map(len, archives)) // 10)
+    # There may be millions of names, and the first archive often decides.
+    folders_of = cache(lambda number: Counter(name.rpartition("/")[0] for name in archives[number]))
+    parts = cache(lambda path: PurePosixPath(path).parts)
     for depth in count():
-        tops = {(k, names[depth]) for k, names, _ in folders if len(names) > depth}
-        roots = sorted({top for _, top in tops})
-        deeper = {k for k, names, _ in folders if len(names) > depth + 1}
-        outside = sum(size for _, names, size in folders if len(names) <= depth + 1)
+        tops: set[str] = set()
+        outside = 0
+        for number, names in enumerate(archives):
+            sizes = folders_of(number)
+            own = {path[depth] for path in map(parts, sizes) if len(path) > depth}
+            shallow = sum(size for path, size in sizes.items() if len(parts(path)) <= depth + 1)
+            if len(own) != 1 or shallow == len(names):
+                return depth
+            tops |= own
+            outside += shallow
+        roots = sorted(tops)
         has_meaning = any(top in classes for top in roots) or len(set(map(split_of, roots))) > 1
-        if has_meaning or outside > few or not len(tops) == len(deeper) == len(archives):
+        if has_meaning or outside > few:
             break
         if len(roots) > 1:
             doubts.append(f"the folders {listed(roots, 3)} hold the classes; if they are classes, set --data.classes")
