@@ -252,10 +252,10 @@ class PictureFolder(VersionedData):
         self._origins = {split: _origin(pictures, folder) for split, pictures in splits.items()}
         self._hold_out(folder)
         if stage == "fit" and not splits["train"]:
-            place = (
-                "train/CLASS/" if not self._is_packed else "files that are named so; choose others with --data.split"
-            )
-            raise RefusalError(f"--data.path {self.path}: no images for training in {place}")
+            place = "files that are named so" if self._is_packed else "train/CLASS/"
+            other = "val" if splits["val"] else "test"
+            advice = f"; to train on the others, pass --data.split {other}" if splits[other] else ""
+            raise RefusalError(f"--data.path {self.path}: no images for training in {place}{advice}")
         if stage == "fit" and self.weights is not None:
             keys = (id_of_file(image.file, image.label) for image in splits["train"])
             splits["train"] = DataWeights(self.weights).resampled(splits["train"], keys)
@@ -268,6 +268,9 @@ class PictureFolder(VersionedData):
             uses.remove("train")
         found = sources.shards_of(path, self._wanted if path == self.path else Wanted(), uses, began_earlier)
         self._is_packed = bool(found.sources)
+        unnamed = {*(self._given or ()), *self.ignore_labels}.difference(*found.classes.values())
+        if self.began_earlier or any(map(str.isdigit, unnamed)):  # the model or the options know classes by number
+            found.classes = {}
         rules = folders.Rules(self.labels, self.columns, self._given or (), self.ignore_labels)
         if not self._is_packed:
             folder = folders.scan(Path(path).expanduser(), rules)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
@@ -95,9 +95,12 @@ def prepare(file: Path, options: Options, cache: Path) -> Path:
     return _folder(entry, options)
 
 
-def lacking(file: Path, what: str, columns: Iterable[str]) -> RefusalError:
+def lacking(file: Path, what: str, columns: Collection[str]) -> RefusalError:
     """Return the error for a shard without images or classes."""
     found = f"found no {what} in the columns {listed(map(repr, sorted(columns)), 20)}"
+    has_choice = any(not reading.is_image(name) for name in columns) and any(map(reading.is_image, columns))
+    if formats.format_of(file) == "tar" and not has_choice:
+        return RefusalError(f"{file}: {found}; unpack the images into a folder for each class")
     return RefusalError(f"{file}: {found}; name them with --data.columns '[IMAGE,LABEL]'")
 
 

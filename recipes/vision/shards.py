@@ -45,6 +45,8 @@ def scan(found: Selection, options: Options, cache: str | None, rules: folders.R
             names = {"-1": ""} | {str(number): name for number, name in enumerate(about.classes)}
             about.labels = [names.get(label, label) for label in about.labels]
     folder.declared = common_order(about.classes for about in labeled)
+    if not folder.declared and not rules.classes and any(about.classes for about in labeled):
+        folder.doubts.append("the shards number their classes differently; --data.classes sets the model's order")
     used = {name for about in labeled for name, is_used in about.columns.items() if is_used}
     if used:
         folder.classes_from = f"{len(labeled):,} file(s) ({', '.join(sorted(used))})"

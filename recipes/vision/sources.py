@@ -10,7 +10,7 @@ from pathlib import Path
 from lightning_dopt.files import is_hidden, walk
 
 from .._common.data_sets import card, hub
-from .._common.data_sets.choice import Selection, Source, Wanted, select
+from .._common.data_sets.choice import Selection, Source, Wanted, naming, select
 from .._common.data_sets.formats import format_of
 from .._common.data_sets.layouts import FIGURES
 from .._common.data_sets.repository import Repository
@@ -27,22 +27,26 @@ def shards_of(path: str, wanted: Wanted, uses: Collection[str] | None, began_ear
     """
     everything = Wanted(wanted.config, "all")
     root = Path(path).expanduser()
-    texts = {name: root / name for name in card.FILES if os.path.isfile(root / name)}
-    files = _shards_among(walk(root)) if root.is_dir() else _named_by(str(root))
+    is_folder = root.is_dir()
+    files = _shards_among(walk(root)) if is_folder else _named_by(str(root))
     if not files and not root.exists() and not format_of(root) and (name := hub.name_in(path)):
         repository = Repository(name)
         names = [file.as_posix() for file in _shards_among(map(Path, sorted(repository.files)))]
-        if began_earlier or not names:
-            return hub.DataSet(name, wanted.config).select(wanted)
-        return repository.select(names, wanted if uses else everything, uses or ["train"])
-    if files and not root.is_dir():
+        with naming(name):
+            if began_earlier or not names:
+                return hub.DataSet(name, wanted.config).select(wanted)
+            about = repository.card(names, wanted.config)
+            return repository.select(about, wanted if uses else everything, uses or ["train"])
+    if files and not is_folder:
         root = Path(os.path.commonpath([file.parent for file in files]))
     names = [file.relative_to(root).as_posix() for file in files]
     if began_earlier and not any(wanted):
         return Selection(earlier.sources(root, names))
     if not uses and wanted.config is None:
         return Selection([Source(root / name, name, "test") for name in names])
-    return select(root, card.Card(names, texts, wanted.config), wanted if uses else everything, is_on_hub=False)
+    with naming(path):
+        about = card.of_local(root, names, wanted.config, is_folder)
+        return select(root, about, wanted if uses else everything, is_on_hub=False)
 
 
 def _named_by(path: str) -> list[Path]:

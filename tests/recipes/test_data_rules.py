@@ -13,6 +13,7 @@ from recipes._earlier import runs
 from recipes.last_checkpoint import LastCheckpoint
 from recipes.llm.classify import LabeledTexts, TextClassifier
 from recipes.vision.pictures import PictureFolder
+from tests.support import hub
 from tests.support.classified_text import save_bert
 from tests.support.image_folders import encoded_images, tiny, write_shard
 from tests.support.recipe_jobs import dopt, scores
@@ -81,3 +82,47 @@ def test_an_export_is_validated_on_what_its_run_has_held_out(began_earlier: bool
     dopt("export run/last.ckpt model")
     tested = scores("-c vision/finetune --ckpt_path model --data.path images.parquet --trainer.accelerator cpu")
     assert tested["loss"] == pytest.approx(float(made.callback_metrics["val/loss"]), abs=1e-5)
+
+
+def write_texts(names: list[str], rows: int) -> None:
+    """Number the texts of all files in one sequence."""
+    for number, name in enumerate(names):
+        texts = [str(rows * number + k) for k in range(rows)]
+        datasets.Dataset.from_dict({"text": texts, "label": [0, 1] * (rows // 2)}).to_parquet(f"set/{name}.parquet")
+
+
+def texts(path: str = "set", **options) -> list[list[int]]:
+    data = LabeledTexts(path, **options)
+    splits = data._files, data._val_files
+    return [[int(row.texts[0]) for file in own for _, row in data._records(file)] for own in splits]
+
+
+def test_local_texts_have_splits_and_configurations() -> None:
+    names = [f"data/{split}-00000-of-00001" for split in ("train", "validation", "unsupervised")]
+    write_texts(names, 2)
+    with pytest.warns(UserWarning, match=r"--data\.split train\+unsupervised"):
+        assert texts() == texts("set/data/*") == [[0, 1], [2, 3]]
+    assert texts(split="train+unsupervised") == [[0, 1, 4, 5], [2, 3]]
+    configs = {"a": {"train": "data/t*"}, "b": {"train": "data/u*", "dev": "data/t*"}}
+    Path("set/README.md").write_bytes(hub.card(configs))
+    with pytest.warns(UserWarning, match=r"--data\.config.*all are joined"):
+        texts()
+    assert texts(config="b") == [[4, 5], [0, 1]]
+
+
+def test_a_slice_of_texts_spans_files(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr("recipes.llm.finetune.shards.cached_assets_path", lambda *_: tmp_path)
+    write_texts([f"train-{k}" for k in range(4)], 1500)
+    assert texts(split="train[1100:4100]", val_split="train[-1:]") == [[*range(1100, 4100)], [5999]]
+
+
+@pytest.mark.parametrize(("began_earlier", "count"), [(False, 8), (True, 16)])
+def test_a_stored_run_keeps_a_further_split_of_texts(began_earlier: bool, count: int) -> None:
+    save_bert()
+    write_texts(["train-00000-of-00001", "extra-00000-of-00001"], 8)
+    for steps in (1, 2):
+        data = LabeledTexts("set", val_fraction=0.0)
+        data.began_earlier = began_earlier and steps == 1
+        made = trainer("auto", 1, max_steps=steps, callbacks=[LastCheckpoint("run")])
+        made.fit(TextClassifier("bert"), data, ckpt_path="last")
+        assert data.examples_of_all == count

@@ -104,6 +104,31 @@ def test_a_folder_in_several_archives(pattern: str) -> None:
     assert found == {k: label for k, (label, _) in enumerate(IMAGES)}
 
 
+def test_the_archive_of_a_class_may_be_named_train() -> None:
+    for label, (_, content) in zip(["bus", "train"], IMAGES, strict=False):
+        write_tar(Path(f"set/{label}.tar"), {f"{label}/1.png": content})
+    assert [image.label for image in read().splits["train"]] == ["bus", "train"]
+
+
+def test_archives_of_bare_images_are_refused_with_advice_that_works() -> None:
+    for label, content in IMAGES[:2]:
+        write_tar(Path(f"set/{label}.tar"), {"1.png": content})
+        shutil.unpack_archive(f"set/{label}.tar", f"photos/{label}")
+    with pytest.raises(ValueError, match="unpack the images into a folder for each class"):
+        read()
+    assert read("photos").classes == ["cat", "dog"]
+
+
+def test_joined_configurations_and_a_lone_validation_split_get_advice_that_works(capsys) -> None:
+    write("a/train/0.tar b/train/0.tar c/val-0.tar")
+    read()
+    assert "joins a/train, b/train; --data.config" in capsys.readouterr().err
+    assert numbers(config="b") == [[2, 3], []]
+    with pytest.raises(ValueError, match=r"--data\.split val$"):
+        read("set/c")
+    assert numbers("set/c", split="val") == [[4, 5], []]
+
+
 def test_each_image_of_an_archive_is_an_input_also_a_linked_one() -> None:
     for name, (_, content) in zip(["cat.0.png", "cat.1.png", "cat.1.jpg", "notes.txt"], IMAGES, strict=False):
         Path("set", name).write_bytes(content)
@@ -124,14 +149,15 @@ def test_the_card_names_configurations_and_splits() -> None:
         read()
     assert numbers(config="small") == [[6, 7], [4, 5]]
     Path("set/README.md").write_bytes(hub.card({"small": configs["small"], "default": configs["full"]}))
-    assert numbers() == [[2, 3], [0, 1]]
+    assert numbers() == numbers("set/full") == numbers("set/full/*.tar") == [[2, 3], [0, 1]]
+    assert numbers("set/full/a.tar") == [[0, 1], []]
 
 
 def test_the_info_of_timm_names_splits_and_shards(capsys) -> None:
     write("a-0.tar a-1.tar b-0.tar")
     splits = {"train": {"filenames": "a-{0..2}.tar"}, "validation": {"filenames": ["b-0.tar"]}}
     Path("set/_info.json").write_text(json.dumps({"splits": splits}))
-    assert numbers() == [[0, 1, 2, 3], [4, 5]]
+    assert numbers() == numbers("set/*.tar") == [[0, 1, 2, 3], [4, 5]]
     assert "missing: a-2.tar" in capsys.readouterr().err
 
 
@@ -141,6 +167,8 @@ def test_the_info_of_timm_names_splits_and_shards(capsys) -> None:
         ("a-00-of-03-f3.parquet a-01-of-03-9c.parquet", "a-02-of-03"),
         ("a-1-of-2.tar a-2-of-2.tar", None),
         ("00.tar 01.tar 03.tar", "02.tar"),
+        (" ".join(f"a-{k}-of-11.tar" for k in range(11)), None),
+        (" ".join(f"{k}.tar" for k in range(12) if k != 9), "9.tar"),
         ("2021.tar 2023.tar", None),
     ],
 )
@@ -162,6 +190,9 @@ def test_classes_keep_their_numbers_also_without_examples(place: str, capsys) ->
     assert [image.label for image in data.splits["train"]] == ["no", "yes"]
     assert "'maybe', of which training has no example" in capsys.readouterr().err
     assert read(classes=["no", "yes"]).classes == read(ignore_labels=["maybe"]).classes[::-1] == ["no", "yes"]
+    assert read("set/*.parquet").classes == data.classes
+    if place == "card":
+        assert read(classes=[2, 0], ignore_labels=[-1]).classes == ["2", "0"]
 
 
 @pytest.mark.parametrize("is_packed", [True, False])

@@ -44,7 +44,7 @@ def test_configurations_splits_slices_and_names_of_classes(tmp_path) -> None:
         "--data.path=shop/reviews: set --data.config to one of [": {},
         "--data.path=shop/reviews: set --data.config": {"config": "fr"},
         "--data.path=shop/reviews: has the splits one, two; set --data.split": {"config": "de"},
-        "--data.split=three: Unknown split": {"config": "de", "split": "three"},
+        "--data.split=three: the files have only the split(s) one, two": {"config": "de", "split": "three"},
         "--data.path=shop/other: no such file or folder, and it cannot be loaded from the hub": {"path": "shop/other"},
     }
     with hub.serving("shop/reviews", files, tmp_path) as env:
@@ -60,3 +60,21 @@ def test_a_mistyped_local_path_is_not_sent_to_the_hub(tmp_path, monkeypatch) -> 
     (tmp_path / "data").mkdir()
     assert not any(map(name_in, ["chats", "data/chats", "date/chats.jsonl", "./a", "~/a", "/a/b", "a/b/c", "a/*"]))
     assert [name_in(path) for path in ("a/b-v1.0", "hf://datasets/data/b")] == ["a/b-v1.0", "data/b"]
+
+
+@pytest.mark.slow
+def test_only_chosen_parquet_files_are_downloaded_and_a_card_names_their_classes(tmp_path) -> None:
+    configs = {"plain": {"train": "a.parquet", "test": "b.parquet"}}
+    configs["named"] = {"train": "a.parquet"}
+    features = "[{name: text, dtype: string}, {name: label, dtype: {class_label: {names: [bad, good]}}}]"
+    info = f"\ndataset_info: [{{config_name: named, features: {features}}}]\n---"
+    files = {"README.md": hub.card(configs).replace(b"\n---", info.encode()), "b.parquet": b"never read"}
+    datasets.Dataset.from_dict({"text": ["a"], "label": [1]}).to_parquet(tmp_path / "a")
+    files["a.parquet"] = (tmp_path / "a").read_bytes()
+    sent = []
+    with hub.serving("shop/reviews", files, tmp_path, sent) as env:
+        command = [sys.executable, "-c", READ, json.dumps([{"config": name} for name in configs])]
+        done = subprocess.run(command, env=os.environ | env, cwd=tmp_path, capture_output=True, text=True)
+    assert done.stdout.splitlines() == ["a=1;;", "a=good;;"], done.stderr
+    assert "b.parquet" not in sent
+    assert not list(tmp_path.glob("**/plain/**/*.arrow"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import glob
 import json
+import os
 import posixpath
 import re
 from collections.abc import Mapping, Sequence
@@ -16,6 +17,7 @@ from fsspec.utils import glob_translate
 from lightning_dopt.files import first_line, read_text
 
 from ..errors import InputError
+from ..splits import split_of
 from ..wording import listed
 
 FILES = ("README.md", "_info.json", "info.json")
@@ -99,7 +101,7 @@ class Card:
             marked = [name for name in present if configs[name].get("default", "").lower() == "true"]
             self._config = present[0] if len(present) == 1 else next(iter(marked), "default")
         if self._config not in present:
-            raise InputError(f"set --data.config to one of the data set's configurations: {listed(present, 30)}")
+            raise InputError(f"set --data.config to one of [{listed(present, 30)}]")
         own = files[self._config]
         if "" in patterns[self._config]:
             self.names = sorted(own)
@@ -128,6 +130,40 @@ class Card:
             elif pattern in self.names:
                 found.append(pattern)
         return list(dict.fromkeys(found))
+
+
+def of_local(root: Path, names: Sequence[str], config: str | None, is_whole: bool) -> Card:
+    """Return the card for files below a root. For a pattern or a subfolder, one that lists them all may lie further up.
+
+    Args:
+        root: The folder that the names start from.
+        names: The paths of the files.
+        config: The option ``--data.config``.
+        is_whole: These are all files of the folder.
+    """
+    if (is_whole or config) and (texts := _texts_in(root)):
+        return Card(names, texts, config)
+    card = Card(names, {}, config)
+    root = Path(os.path.abspath(root))
+    for top in (root, *root.parents[:2]):
+        if not (texts := _texts_in(top)):
+            continue
+        within = {(root / name).relative_to(top).as_posix(): name for name in card.names}
+        try:
+            outer = Card(list(within), texts, config)
+        except (InputError, OSError):  # the path joins configurations on purpose, or the file is someone else's
+            continue
+        lists_all = not set(within).difference(*outer.splits.values())
+        if lists_all or (top == root and not outer.splits):
+            card.classes = outer.classes
+            if "train" in map(split_of, outer.splits):  # otherwise the path has chosen what to train on
+                card.splits = {split: [within[name] for name in own] for split, own in outer.splits.items()}
+            break
+    return card
+
+
+def _texts_in(folder: Path) -> dict[str, Path]:
+    return {name: folder / name for name in FILES if os.path.isfile(folder / name)}
 
 
 def _patterns(config: Mapping[str, Any]) -> dict[str, list[str]]:

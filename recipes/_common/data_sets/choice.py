@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,7 +16,7 @@ from ..errors import InputError
 from ..splits import split_of
 from ..wording import listed
 from .card import Card
-from .names import doubts_about_count, series_in, splits_by_names
+from .names import doubts_about_count, may_be_classes, series_in, splits_by_names
 
 _OPTIONS = {"train": "--data.split", "val": "--data.val_split"}
 
@@ -50,6 +51,8 @@ class Selection:
     doubts: list[str] = field(default_factory=list)
     inner: dict[str, str] = field(default_factory=dict)
     """The split that is wanted for a use, if only folders or rows tell the splits apart."""
+    chosen: dict[str, str] = field(default_factory=dict)
+    """The result of :func:`choose`."""
 
     def rearranged(self, splits: dict[str, Any]) -> dict[str, Any]:
         """Apply :attr:`inner` to the rows for ``train``, ``val`` and ``test``.
@@ -65,6 +68,17 @@ class Selection:
                 raise InputError(f"{_OPTIONS[use]}={name}: must be one of the whole splits {listed(present)}")
         remaining = {use: rows[:0] if use in chosen.values() else rows for use, rows in splits.items()}
         return remaining | {use: splits[name] for use, name in chosen.items()}
+
+
+@contextmanager
+def naming(path: str) -> Iterator[None]:
+    """Name the data set in each refusal that does not begin with an option."""
+    try:
+        yield
+    except InputError as error:
+        if str(error).startswith("--"):
+            raise
+        raise InputError(f"--data.path={path}: {error}") from error
 
 
 def named(splits: Collection[str], kind: str | None) -> list[str]:
@@ -91,7 +105,7 @@ def choose(splits: Collection[str], split: str | None, val_split: str | None, ar
         others = list(splits) if are_declared else [name for name in named(splits, None) if name not in taken]
         candidates = named(splits, "train") or others
         if are_declared and len(candidates) > 1:
-            raise InputError(f"the data set has the splits {listed(splits)}; set --data.split")
+            raise InputError(f"has the splits {listed(splits)}; set --data.split")
         taken.update(candidates)
         split = "+".join(candidates)
     chosen = {"train": split}
@@ -144,7 +158,7 @@ def select(root: Path, card: Card, wanted: Wanted, is_on_hub: bool) -> Selection
         doubts.append(f"left out {listed(unlisted, 3)}, which the data set does not list")
     if split is None:
         doubts += _doubts_about_training(splits, sources, chosen.get("train"))
-    return Selection(sources, card.classes, doubts, inner)
+    return Selection(sources, card.classes, doubts, inner, chosen)
 
 
 def _doubts_about_training(splits: dict[str, list[str]], sources: list[Source], trained: str | None) -> Iterator[str]:
@@ -152,7 +166,10 @@ def _doubts_about_training(splits: dict[str, list[str]], sources: list[Source], 
     if others := [name for name, own in splits.items() if used.isdisjoint(own)]:
         joined = "+".join(filter(None, [trained, others[0]]))
         yield f"left out the split(s) {listed(others)}; to train on one, pass --data.split {joined}"
-    series = series_in([source.name for source in sources if source.split == "train"])
+    names = [source.name for source in sources if source.split == "train"]
+    if may_be_classes(names):
+        yield f"training joins {listed(names)}; if they are different splits, name only one in --data.path"
+    series = series_in(names)
     if len(series) > 1:
         yield f"training joins {listed(series)}; --data.config chooses a subfolder, and --data.split a name"
 

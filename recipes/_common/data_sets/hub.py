@@ -1,4 +1,4 @@
-"""Data sets of the Hugging Face hub. ``datasets`` downloads them into Arrow files, which are then read like any others."""
+"""Data sets of the Hugging Face hub with files that are not read as they are. ``datasets`` turns them into Arrow files."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import hashlib
 import inspect
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,7 @@ from lightning_dopt.files import first_line
 from lightning_dopt_command import atomic
 
 from ..errors import InputError
-from .choice import Selection, Source, Wanted, choose, named
+from .choice import Selection, Source, Wanted, choose
 
 _PREFIX = re.compile(r"hf://(datasets/)?|https://huggingface\.co/datasets/")
 
@@ -55,26 +55,15 @@ class DataSet:
             self._builder.download_and_prepare()
         self.splits = list(self._builder.info.splits)
 
-    def choose(self, split: str | None, val_split: str | None) -> tuple[str, str | None]:
-        """Return the splits for training and for validation: the given ones, or else those that are named so.
-
-        Raises:
-            InputError: the names do not tell which split to train on.
-        """
-        chosen = choose(self.splits, split, val_split, are_declared=True)
-        return chosen["train"], chosen.get("val")
-
-    def named(self, kind: str) -> list[str]:
-        """Return the splits that are named for ``train``, ``val`` or ``test``."""
-        return named(self.splits, kind)
-
-    def select(self, wanted: Wanted) -> Selection:
-        """Return the files of the chosen splits."""
+    def select(self, wanted: Wanted, uses: Collection[str] = ("train", "val", "test")) -> Selection:
+        """Return the files of the splits that are chosen for some uses."""
+        chosen = choose(self.splits, wanted.split, wanted.val_split, are_declared=True)
         sources = []
-        for use, split in choose(self.splits, wanted.split, wanted.val_split, are_declared=True).items():
-            files = self.files(split, "--data.val_split" if use == "val" else "--data.split")
-            sources += [Source(file, f"{split}/{number}", use) for number, file in enumerate(files)]
-        return Selection(sources)
+        for use, split in chosen.items():
+            if use in uses:
+                files = self.files(split, "--data.val_split" if use == "val" else "--data.split")
+                sources += [Source(file, f"{split}/{number}", use) for number, file in enumerate(files)]
+        return Selection(sources, chosen=chosen)
 
     def files(self, split: str, option: str) -> list[Path]:
         """Return the files of a split, which may be a slice such as ``train[:1000]``.

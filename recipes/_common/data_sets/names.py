@@ -6,10 +6,11 @@ import posixpath
 import re
 from collections import defaultdict
 from collections.abc import Collection, Sequence
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 
 from ..splits import split_of, split_of_path
 from ..wording import listed
+from .formats import format_of
 
 COUNTED = re.compile(r"[-_](\d+)-of-(\d+)")
 _NUMBERED = re.compile(r"(.*?)(\d+)(\.[a-z][^/]*)")
@@ -21,12 +22,18 @@ def shared_depth(names: Collection[str]) -> int:
     return len(PurePosixPath(posixpath.commonpath(list(folders))).parts)
 
 
+def may_be_classes(names: Sequence[str]) -> bool:
+    """Check for ``train.tar`` next to ``bus.tar``. As among folders, "train" is then taken for a class."""
+    are_archives = all(format_of(Path(name)) == "tar" and not _NUMBERED.fullmatch(name) for name in names)
+    return are_archives and {split_of_path(name.split("/")) for name in names} == {"train", None}
+
+
 def splits_by_names(names: Sequence[str]) -> dict[str, list[str]]:
     """Sort the paths of shards into splits, such as ``motion_blur`` for ``data/motion_blur-00000-of-00002.parquet``."""
     paths = [name.split("/") for name in names]
     shared = shared_depth(names)
     kinds = [split_of_path(path) for path in paths]
-    has_train = "train" in kinds
+    has_train = "train" in kinds and not may_be_classes(names)
     splits = defaultdict(list)
     for name, path, kind in zip(names, paths, kinds, strict=True):
         stem, *count = COUNTED.split(path[-1])
@@ -41,8 +48,14 @@ def splits_by_names(names: Sequence[str]) -> dict[str, list[str]]:
 
 
 def series_in(names: Sequence[str]) -> list[str]:
-    """Return what stands before counts such as ``-00000-of-00002``. Each is a whole split of some data set."""
-    return sorted({COUNTED.split(name)[0] for name in names if COUNTED.search(name)})
+    """Return the paths up to a count such as ``-00000-of-00002``, or up to ``train``. Each is a split of some data set."""
+    series = set()
+    for name in names:
+        if found := COUNTED.search(name):
+            series.add(name[: found.start()])
+        elif found := re.search(r"/train\b", name):
+            series.add(name[: found.end()])
+    return sorted(series)
 
 
 def doubts_about_count(names: Sequence[str], missing: Sequence[str] = ()) -> list[str]:
@@ -50,11 +63,13 @@ def doubts_about_count(names: Sequence[str], missing: Sequence[str] = ()) -> lis
     series = defaultdict(set)
     for name in names:
         if found := COUNTED.search(name):
-            series[name[: found.start(1)], len(found[1]), f"-of-{found[2]}", int(found[2])].add(int(found[1]))
+            series[name[: found.start(1)], f"-of-{found[2]}", int(found[2])].add(found[1])
         elif found := _NUMBERED.fullmatch(name):
-            series[found[1], len(found[2]), found[3], 0].add(int(found[2]))
+            series[found[1], found[3], 0].add(found[2])
     implied = []
-    for (before, digits, after, count), numbers in series.items():
+    for (before, after, count), written in series.items():
+        numbers = set(map(int, written))
+        digits = min(map(len, written))
         first = int(count in numbers) if count else min(numbers)
         expected = range(first, first + count if count else max(numbers))
         if count or (first <= 1 and len(expected) < 2 * len(numbers)):  # other numbers may be years or classes

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import sys
 from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -46,21 +47,27 @@ class Repository:
             revision = huggingface_hub.dataset_info(self.name, timeout=60).sha
             tree = huggingface_hub.list_repo_tree(self.name, recursive=True, revision=revision, repo_type="dataset")
             visible: list[Any] = [each for each in tree if not any(map(is_hidden, each.path.split("/")))]
-        except Exception:  # of the hub or the network; the download of whatever is missing reports it
-            return json.loads(note.read_bytes()) if note.exists() else {}
+        except Exception as error:  # of the hub or the network
+            if not note.exists():
+                return {}  # `datasets` then finds the set in its own cache, or reports the cause
+            print(f"warning: using {self.name} as it was at the last start: {first_line(error)}", file=sys.stderr)
+            return json.loads(note.read_bytes())
         files = {each.path: {"size": each.size, "hash": each.blob_id} for each in visible if hasattr(each, "size")}
         listing = {"revision": revision, "files": files}
         atomic.write(note, json.dumps(listing).encode())
         return listing
 
-    def select(self, names: Sequence[str], wanted: Wanted, uses: Collection[str]) -> Selection:
-        """Choose among these shards as in a local folder, and download those for some uses.
+    def card(self, names: Sequence[str], config: str | None) -> Card:
+        """Return what the data set says about these files."""
+        return Card(names, self._download([name for name in FILES if name in self.files]), config)
+
+    def select(self, card: Card, wanted: Wanted, uses: Collection[str]) -> Selection:
+        """Choose among the shards as in a local folder, and download those for some uses.
 
         Raises:
             InputError: the choice or a download has failed, or the disk has no room.
         """
-        texts = self._download([name for name in FILES if name in self.files])
-        found = select(Path(), Card(names, texts, wanted.config), wanted, is_on_hub=True)
+        found = select(Path(), card, wanted, is_on_hub=True)
         needed = [source for source in found.sources if source.split in uses] or found.sources
         files = self._download([source.name for source in needed])
         found.sources = [source._replace(file=files[source.name]) for source in needed]

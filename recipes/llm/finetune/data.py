@@ -23,6 +23,7 @@ from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.tools import check_float, check_int
 
 from ..._common.continuing import continuing
+from ..._common.data_sets.choice import Wanted
 from ..._common.data_sharing import PAD, Shares, gather, on_every_rank
 from ..._common.data_weights import DataWeights
 from ..._common.errors import InputError
@@ -71,7 +72,7 @@ class TextData(VersionedData):
             hold the same ones. Needed only if there are such ranks.
         cache: The folder that keeps tokenized files. ``None`` means ``~/.cache/lightning_dopt/tokens``, and keeps neither files
             below 1 MB nor those of a private run.
-        config: The configuration of a data set of the hub.
+        config: The configuration of a data set.
         split: Its split for training, such as ``train[:1000]``. For files, ``all`` trains on each, whatever its name is.
         val_split: Its split for validation; ``None`` takes one that is named so.
         weights: A CSV file of ``dopt recipes run weigh``. Examples are repeated or left out in proportion to their weights.
@@ -114,7 +115,7 @@ class TextData(VersionedData):
         self.weights = weights
         self.test_path = test_path
         self.packing = packing
-        self._hub_config = config
+        self._wanted = Wanted(config, split, val_split)
         self.val_fraction = check_float(name, "val_fraction", val_fraction, 0.0, 1.0, open_high=True)
         self.max_val = check_int(name, "max_val", max_val, 1)
         column_names = None
@@ -131,23 +132,26 @@ class TextData(VersionedData):
         self.encoding = codec_name(encoding)
         self._separates_copies = True
         """Whether copies of held-out text are cut out of training. Runs of earlier releases continue without that."""
+        self.tokens_per_example = 1.0
+        """The mean number of tokens with a loss in the training examples of all ranks."""
+        self.has_chats = False
+        """After ``setup``: whether any rank has chats."""
+        self._choose_files()
 
-        found = sources.choose(self._paths, val_path, config, split, val_split, self._find)
+    def _choose_files(self) -> None:
+        found = sources.choose(self._paths, self.val_path, self._wanted, self._find, self.began_earlier)
+        self._is_described = found.is_described
         self._files = self._without_unrelated(found.train)
         self._val_files = found.val
         self._other_files = found.left_out
         self._on_hub = found.on_hub
-        if found.left_out and test_path is None:
+        if found.left_out and self.test_path is None:
             count = len(found.left_out)
             message = f"{self.path}: {count} file(s) of other splits are left out: {listed(found.left_out, 3)}"
             warnings.warn(message, stacklevel=1)
         for chosen in (self._files, self._val_files):
             if chosen:
                 self._check_first_records(chosen)
-        self.tokens_per_example = 1.0
-        """The mean number of tokens with a loss in the training examples of all ranks."""
-        self.has_chats = False
-        """After ``setup``: whether any rank has chats."""
 
     def _find(self, path: str, option: str, whole: bool) -> dict[str, list[Path]]:
         found = files.find(path, option)
@@ -249,7 +253,7 @@ class TextData(VersionedData):
 
     def _read_test(self, model: Tokenization) -> Split:
         paths = self._paths if self.test_path is None else files.as_list(self.test_path)
-        chosen = sources.for_testing(paths, self._hub_config, self._find, is_named=self.test_path is not None)
+        chosen = sources.for_testing(paths, self._wanted.config, self._find, is_named=self.test_path is not None)
         if not chosen:
             _, held_out = self._read(model)
             if not len(held_out):
@@ -304,6 +308,8 @@ class TextData(VersionedData):
         self._context = self.context or min(CONTEXT, limit or CONTEXT)
 
     def _read(self, model: Tokenization) -> tuple[Split, Split]:
+        if self.began_earlier and self._is_described:
+            self._choose_files()
         self._choose_context(model)
         weights = None if self.weights is None else DataWeights(self.weights)
         examples = self._examples(self._files, model, self.path, weights)

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ..._common.data_sets import hub, names
+from ..._common.data_sets.choice import Wanted, named
 from ..._common.errors import InputError
 from ..._common.splits import split_of
-from ..._common.wording import listed
-from . import files
+from . import files, shards
 
 Find = Callable[[str, str, bool], dict[str, list[Path]]]
 """Takes a path, the name of its option, and whether all files are for training. Returns the files of each split."""
@@ -27,50 +27,44 @@ class SourceFiles:
     """Files of other splits, such as those for testing."""
     on_hub: dict[str, str] = field(default_factory=dict)
     """For ``train`` and ``val``, the name of the split if it is from the hub."""
+    is_described: bool = False
+    """Whether a card or the counts in the names have decided the splits, which they did not up to 0.6.0."""
 
 
 def choose(
-    paths: list[str],
-    val_path: files.Paths | None,
-    config: str | None,
-    split: str | None,
-    val_split: str | None,
-    find: Find,
+    paths: list[str], val_path: files.Paths | None, wanted: Wanted, find: Find, began_earlier: bool
 ) -> SourceFiles:
     """Find or download the files that these options of :class:`TextData` name.
 
     Raises:
         InputError: the options contradict each other, or name nothing to train on.
     """
-    if val_path is not None and val_split is not None:
+    if val_path is not None and wanted.val_split is not None:
         raise InputError("--data.val_path and --data.val_split both name the validation data; pass only one")
-    path = ", ".join(paths)
-    name_on_hub = hub.name_in(path)
-    has_hub_options = config is not None or val_split is not None or split not in (None, "all")
-    if name_on_hub:
-        found = _download(name_on_hub, config, split, val_split, with_validation=val_path is None)
-    elif has_hub_options:
-        raise InputError(
-            f"--data.config, --data.split and --data.val_split only apply to a data set on the hub, and {path} is a local "
-            "path: name its files in --data.path and --data.val_path"
-        )
+    if name := hub.name_in(", ".join(paths)):
+        found = _download(name, wanted, with_validation=val_path is None)
     else:
-        found = _find_all(find, paths, "--data.path", whole=split == "all")
-        _warn_about_shards(found, is_meant=split == "all" or len(paths) > 1)
+        found = _local(paths, "--data.path", wanted, find, began_earlier)
+    if not found.train:
+        raise InputError(f"--data.path={', '.join(paths)}: no split is left for training; set --data.split")
     if val_path is None:
         return found
     return _with_validation(found, val_path, find)
 
 
-def _warn_about_shards(found: SourceFiles, is_meant: bool) -> None:
-    """Name missing shards, and several splits in training unless that ``is_meant``."""
+def _local(paths: list[str], option: str, wanted: Wanted, find: Find, began_earlier: bool = False) -> SourceFiles:
+    takes_all = wanted == Wanted(split="all")
+    if any(wanted) and not takes_all and len(paths) > 1:
+        raise InputError("--data.config, --data.split and --data.val_split choose within one --data.path, not a list")
+    found = _find_all(find, paths, option, whole=any(wanted))
+    keeps_files = takes_all or len(paths) > 1 or (began_earlier and not any(wanted))
+    if not keeps_files and (selection := shards.local(paths[0], found.train + found.val + found.left_out, wanted)):
+        splits = shards.files_of(selection)
+        return SourceFiles(splits["train"], splits["val"], splits["test"], is_described=not any(wanted))
     counted = [file.as_posix() for file in found.train + found.val if names.COUNTED.search(file.name)]
-    doubts = names.doubts_about_count(counted)
-    series = names.series_in([file.as_posix() for file in found.train])
-    if len(series) > 1 and not is_meant:
-        doubts.append(f"training joins {listed(series)}; to choose one, pass --data.path '{series[0]}-*'")
-    for doubt in doubts:
+    for doubt in names.doubts_about_count(counted):
         warnings.warn(doubt, stacklevel=1)
+    return found
 
 
 def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool) -> list[Path]:
@@ -85,27 +79,28 @@ def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool
     """
     kinds = ("test", "val", "train") if is_named else ("test",)
     if name := hub.name_in(", ".join(paths)):
-        data_set = hub.DataSet(name, config)
-        splits = [split for kind in kinds for split in data_set.named(kind)]
-        return data_set.files(splits[0], "--data.path") if splits else []
-    found = _find_all(find, paths, "--data.test_path" if is_named else "--data.path", whole=False)
+        data_set = shards.OnHub(name, config)
+        splits = [split for kind in kinds for split in named(data_set.splits, kind)]
+        if not splits:
+            return []
+        return shards.files_of(data_set.select(Wanted(config, splits[0]), ["train"]))["train"]
+    wanted = Wanted() if is_named else Wanted(config)  # the configuration is that of the training data
+    found = _local(paths, "--data.test_path" if is_named else "--data.path", wanted, find)
     if is_named or all(split_of(Path(path).stem) == "test" and Path(path).is_file() for path in paths):
         return found.left_out or found.val or found.train
     return found.left_out
 
 
-def _download(
-    name: str, config: str | None, split: str | None, val_split: str | None, with_validation: bool
-) -> SourceFiles:
-    data_set = hub.DataSet(name, config)
-    split, val_split = data_set.choose(split, val_split)
-    if config is not None:
-        name = f"{name} ({config})"
-    found = SourceFiles(data_set.files(split, "--data.split"))
-    found.on_hub["train"] = f"{name}, split {split}"
-    if val_split is not None and with_validation:
-        found.val = data_set.files(val_split, "--data.val_split")
-        found.on_hub["val"] = f"split {val_split}"
+def _download(name: str, wanted: Wanted, with_validation: bool) -> SourceFiles:
+    uses = ["train", "val"] if with_validation else ["train"]
+    selection = shards.OnHub(name, wanted.config).select(wanted, uses)
+    splits = shards.files_of(selection)
+    if wanted.config is not None:
+        name = f"{name} ({wanted.config})"
+    found = SourceFiles(splits["train"], splits["val"])
+    found.on_hub["train"] = f"{name}, split {selection.chosen['train']}"
+    if found.val:
+        found.on_hub["val"] = f"split {wanted.val_split or selection.chosen['val']}"
     return found
 
 
@@ -128,4 +123,4 @@ def _with_validation(found: SourceFiles, val_path: files.Paths, find: Find) -> S
     left_out = [file for file in found.left_out + found.val if file.resolve() not in resolved]
     if not train:
         raise InputError(f"--data.val_path={val_path}: has all files of --data.path, and leaves none to train on")
-    return SourceFiles(train, val, left_out, found.on_hub)
+    return SourceFiles(train, val, left_out, found.on_hub, found.is_described)
