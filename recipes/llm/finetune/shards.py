@@ -47,12 +47,13 @@ class OnHub:
     def select(self, wanted: Wanted, uses: Collection[str]) -> Selection:
         """Download the splits that are chosen for some uses."""
         with naming(self._name):
-            if self._converted is None:
+            if self._converted is None and wanted.split != "all":
                 found = self._repository.select(self._card, wanted, uses)
                 in_file = formats.class_names(found.sources[0].file) if found.classes else {}
                 if all(in_file.get(column) == names for column, names in found.classes.items()):
                     return found
-                self._converted = hub.DataSet(self._name, wanted.config)  # which writes the card's names into the files
+            # `datasets` writes the card's classes into its files, and joins all splits in an order of its own.
+            self._converted = self._converted or hub.DataSet(self._name, wanted.config)
             return self._converted.select(wanted, uses)
 
 
