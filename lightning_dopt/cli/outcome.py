@@ -105,7 +105,7 @@ class Outcome(Callback):
             finished = f"Finished at step {step}, after {as_clock(self._log.elapsed)}"
             head = finished if trained else f"Nothing left to train at step {step}"
             if step and not trained:
-                next_steps["train on"] = self._resume(trainer, *_twice_as_long(trainer))
+                next_steps["extend"] = self._resume(trainer, *_twice_as_long(trainer))
         elif seconds_allowed(trainer) == 0:  # Lightning counts this time over resumed runs
             head = f"Stopped by max_time {self._position(trainer)}"
             next_steps["resume"] = self._resume(trainer, "--trainer.max_time", "null")

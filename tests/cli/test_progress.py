@@ -238,7 +238,7 @@ def test_a_finished_run_says_so_again_and_an_own_bar_stays(capsys):
     assert "step 1/4" not in first
     cli.main(words[:-1])
     head, rows = last_lines(capsys.readouterr().out)
-    advised = shlex.split(rows.pop("train on"))
+    advised = shlex.split(rows.pop("extend"))
     assert (head, rows) == ("Nothing left to train at step 4", last_lines(first)[1])
     cli.main(advised[1:])
     assert last_lines(capsys.readouterr().out)[0].startswith("Finished at step 8")

@@ -13,7 +13,9 @@ EMPTY = ("NaN", "nan", "NAN", "<NA>", "#N/A", "\\N")
 """What numpy, pandas, spreadsheets and databases write into an empty cell."""
 
 
-def agree(trained: set[str], validated: set[str], given: Sequence[str] | None, declared: Sequence[str]) -> list[str]:
+def agree(
+    trained: set[str], validated: set[str], given: Sequence[str] | None, declared: Sequence[str] = ()
+) -> list[str]:
     """Return the classes in the order of their logits.
 
     Args:
