@@ -40,6 +40,10 @@ class VersionedData(LightningDataModule):
         is_hosted = self.trainer is not None and has_other_machines(self.trainer)
         return self.mark() if is_hosted else {}
 
+    def follow_checkpoint(self, path: str) -> None:
+        """Take the rules of a checkpoint that no Trainer will load, since its export is evaluated."""
+        self.began_earlier = bool(_lacks_mark(path))
+
     def _look_ahead(self, stage: str, is_earlier_model: bool = False) -> None:
         """Choose the rules in ``setup``: the network is built for the classes before a checkpoint is loaded. Collective."""
         trainer: Any = self.trainer

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -108,5 +109,6 @@ def shares_differ(ranks: Sequence[Mapping[str, int]]) -> bool:
 
 
 def _plain(label: str) -> str:
-    """Return a name without case, and with one kind of gap between its words."""
-    return re.sub(r"(?<=[^\W\d])[\s_-]+(?=[^\W\d])", " ", label_name(label).casefold())
+    """Return a name without case or a final period, and with one kind of gap between its words."""
+    name = unicodedata.normalize("NFKC", label_name(label)).casefold().rstrip(".")
+    return re.sub(r"(?<=[^\W\d])[\s_-]+(?=[^\W\d])", " ", name)

@@ -170,7 +170,9 @@ class PictureFolder(VersionedData):
             raise InputError(
                 "the machines of an elastic run cannot compare their folders: set --data.classes '[a, b, ...]'"
             )
-        self._look_ahead(stage, stage != "fit" and earlier.is_export(self.trainer and self.trainer.lightning_module))
+        # After a fit, the held-out part is that of the fit, whichever export it has started from.
+        only_evaluates = stage != "fit" and not self._shares
+        self._look_ahead(stage, only_evaluates and earlier.is_export(self.trainer and self.trainer.lightning_module))
         folder = self._find(stage)
         if self.trainer is None or self.trainer.local_rank == 0:  # a warning would be shown on the first node only
             for note in [*_left_out(folder), *folder.doubts]:

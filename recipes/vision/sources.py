@@ -42,7 +42,7 @@ def shards_of(path: str, wanted: Wanted, uses: Collection[str] | None, began_ear
     names = [file.relative_to(root).as_posix() for file in files]
     if began_earlier and not any(wanted):
         return Selection(earlier.sources(root, names))
-    if not uses and wanted.config is None:
+    if not uses and (wanted.config is None or not is_folder or not names):
         return Selection([Source(root / name, name, "test") for name in names])
     with naming(path):
         about = card.of_local(root, names, wanted.config, is_folder)

@@ -12,6 +12,7 @@ from lightning_dopt import SiteStrategy
 from recipes._earlier import runs
 from recipes.last_checkpoint import LastCheckpoint
 from recipes.llm.classify import LabeledTexts, TextClassifier
+from recipes.vision.finetune import Finetune
 from recipes.vision.pictures import PictureFolder
 from tests.support import hub
 from tests.support.classified_text import save_bert
@@ -83,6 +84,14 @@ def test_an_export_is_validated_on_what_its_run_has_held_out(began_earlier: bool
     tested = scores("-c vision/finetune --ckpt_path model --data.path images.parquet --trainer.accelerator cpu")
     assert tested["loss"] == pytest.approx(float(made.callback_metrics["val/loss"]), abs=1e-5)
 
+    data = PictureFolder("images.parquet", batch_size=8)
+    module = Finetune("local-dir:model")
+    made = trainer("auto", 1, max_steps=1)
+    made.fit(module, data)
+    held_out = list(data.splits["val"])
+    made.validate(module, data)
+    assert list(data.splits["val"]) == held_out
+
 
 def write_texts(names: list[str], rows: int) -> None:
     """Number the texts of all files in one sequence."""
@@ -116,13 +125,26 @@ def test_a_slice_of_texts_spans_files(monkeypatch: pytest.MonkeyPatch, tmp_path:
     assert texts(split="train[1100:4100]", val_split="train[-1:]") == [[*range(1100, 4100)], [5999]]
 
 
-@pytest.mark.parametrize(("began_earlier", "count"), [(False, 8), (True, 16)])
+@pytest.mark.parametrize(("began_earlier", "count"), [(False, 4), (True, 8)])
 def test_a_stored_run_keeps_a_further_split_of_texts(began_earlier: bool, count: int) -> None:
     save_bert()
     write_texts(["train-00000-of-00001", "extra-00000-of-00001"], 8)
     for steps in (1, 2):
-        data = LabeledTexts("set", val_fraction=0.0)
+        data = LabeledTexts("set", val_fraction=0.5)
         data.began_earlier = began_earlier and steps == 1
         made = trainer("auto", 1, max_steps=steps, callbacks=[LastCheckpoint("run")])
         made.fit(TextClassifier("bert"), data, ckpt_path="last")
         assert data.examples_of_all == count
+
+
+def test_a_stored_run_of_texts_is_tested_on_what_it_has_held_out() -> None:
+    save_bert()
+    write_texts(["train-00000-of-00001", "extra-00000-of-00001"], 8)
+    options = "--model.name bert --data.path set --data.val_fraction 0.5 --trainer.accelerator cpu"
+    with mock.patch.object(LabeledTexts, "_look_ahead", lambda data, _: setattr(data, "began_earlier", True)):
+        dopt(f"fit -c llm/classify {options} --trainer.strategy auto --trainer.max_steps 1 --name a")
+    assert sum(map(sum, scores("runs/a")["confusion_matrix"])) == 8
+
+    configs = {"a": {"train": "train*", "test": "extra*"}, "b": {"train": "extra*", "test": "train*"}}
+    Path("set/README.md").write_bytes(hub.card(configs))
+    assert sum(map(sum, scores("runs/a set --data.config b")["confusion_matrix"])) == 8

@@ -279,3 +279,12 @@ def test_a_start_makes_no_object_for_an_image() -> None:
     write_shard(Path("set/a.tar"), IMAGES)
     with mock.patch.object(PackedImages, "_picture", side_effect=AssertionError):
         assert len(read(val_fraction=0.25, classes=["dog", "cat"], ignore_labels=["fox"]).splits["val"]) == 6
+
+
+@pytest.mark.parametrize("path", ["set", "set/*.tar"])
+@pytest.mark.parametrize("other", ["cat.", "\uff43\uff41\uff54"])
+def test_a_damaged_card_and_a_second_spelling_are_named(path: str, other: str, capsys) -> None:
+    write_tar(Path("set/a.tar"), {"cat/1.png": IMAGES[0][1], f"{other}/1.png": IMAGES[1][1]})
+    Path("set/_info.json").write_text('{"splits": {},}')
+    read(path)
+    assert re.search(r"_info.json is not understood.*are two classes", capsys.readouterr().err, re.DOTALL)

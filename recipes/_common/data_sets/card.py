@@ -111,6 +111,8 @@ class Card:
 
     def _read_info(self, file: Path) -> None:
         info = json.loads(read_text(file))
+        if not isinstance(info, dict):  # a data file of that name
+            return
         patterns = {}
         for split, about in info.get("splits", {}).items():
             if not about.get("alt_label"):  # such a split has the files of another one
@@ -153,6 +155,8 @@ def of_local(root: Path, names: Sequence[str], config: str | None, is_whole: boo
             outer = Card(list(within), texts, config)
         except (InputError, OSError):  # the path joins configurations on purpose, or the file is someone else's
             continue
+        if top == root:
+            card.doubts = outer.doubts
         lists_all = not set(within).difference(*outer.splits.values())
         if lists_all or (top == root and not outer.splits):
             card.classes = outer.classes

@@ -23,6 +23,7 @@ from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.tools import check_float, check_int
 
 from ..._common.continuing import continuing
+from ..._common.data_sets import hub
 from ..._common.data_sets.choice import Wanted
 from ..._common.data_sharing import PAD, Shares, gather, on_every_rank
 from ..._common.data_weights import DataWeights
@@ -253,7 +254,10 @@ class TextData(VersionedData):
 
     def _read_test(self, model: Tokenization) -> Split:
         paths = self._paths if self.test_path is None else files.as_list(self.test_path)
-        chosen = sources.for_testing(paths, self._wanted.config, self._find, is_named=self.test_path is not None)
+        is_named = self.test_path is not None
+        has_config = paths == self._paths or hub.name_in(paths[0])
+        config = self._wanted.config if has_config else None
+        chosen = sources.for_testing(paths, config, self._find, is_named, self.began_earlier and not is_named)
         if not chosen:
             _, held_out = self._read(model)
             if not len(held_out):
@@ -309,7 +313,10 @@ class TextData(VersionedData):
 
     def _read(self, model: Tokenization) -> tuple[Split, Split]:
         if self.began_earlier and self._is_described:
+            described = self._files
             self._choose_files()
+            if self._files != described:
+                rank_zero_info("this run began with an earlier release, so it keeps the files that it was trained on")
         self._choose_context(model)
         weights = None if self.weights is None else DataWeights(self.weights)
         examples = self._examples(self._files, model, self.path, weights)

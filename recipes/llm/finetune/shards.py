@@ -47,12 +47,12 @@ class OnHub:
     def select(self, wanted: Wanted, uses: Collection[str]) -> Selection:
         """Download the splits that are chosen for some uses."""
         with naming(self._name):
-            if self._converted is None and wanted.split != "all":
+            if self._converted is None and (self._card.splits or wanted.split != "all"):
                 found = self._repository.select(self._card, wanted, uses)
                 in_file = formats.class_names(found.sources[0].file) if found.classes else {}
                 if all(in_file.get(column) == names for column, names in found.classes.items()):
                     return found
-            # `datasets` writes the card's classes into its files, and joins all splits in an order of its own.
+            # `datasets` writes the card's classes into its files, and has an order of its own for unlisted splits.
             self._converted = self._converted or hub.DataSet(self._name, wanted.config)
             return self._converted.select(wanted, uses)
 
@@ -71,6 +71,8 @@ def local(path: str, found: list[Path], wanted: Wanted) -> Selection | None:
                 splits = splits_by_names(names)
             if any(wanted) or named(splits, "train"):
                 return select(root, about, wanted, is_on_hub=False)
+        for doubt in about.doubts:
+            warnings.warn(doubt, stacklevel=1)
     except InputError as error:
         if any(wanted):
             raise

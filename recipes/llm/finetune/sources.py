@@ -52,7 +52,7 @@ def choose(
     return _with_validation(found, val_path, find)
 
 
-def _local(paths: list[str], option: str, wanted: Wanted, find: Find, began_earlier: bool = False) -> SourceFiles:
+def _local(paths: list[str], option: str, wanted: Wanted, find: Find, began_earlier: bool) -> SourceFiles:
     takes_all = wanted == Wanted(split="all")
     if any(wanted) and not takes_all and len(paths) > 1:
         raise InputError("--data.config, --data.split and --data.val_split choose within one --data.path, not a list")
@@ -67,7 +67,7 @@ def _local(paths: list[str], option: str, wanted: Wanted, find: Find, began_earl
     return found
 
 
-def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool) -> list[Path]:
+def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool, began_earlier: bool) -> list[Path]:
     """Return the files of the test split.
 
     Args:
@@ -76,6 +76,7 @@ def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool
         find: Sorts the files of a path into splits.
         is_named: The user has named these paths for the test. Without a test split, they stand for their validation split,
             or else for all their files.
+        began_earlier: The run has found its splits by their names alone.
     """
     kinds = ("test", "val", "train") if is_named else ("test",)
     if name := hub.name_in(", ".join(paths)):
@@ -84,8 +85,7 @@ def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool
         if not splits:
             return []
         return shards.files_of(data_set.select(Wanted(config, splits[0]), ["train"]))["train"]
-    wanted = Wanted() if is_named else Wanted(config)  # the configuration is that of the training data
-    found = _local(paths, "--data.test_path" if is_named else "--data.path", wanted, find)
+    found = _local(paths, "--data.test_path" if is_named else "--data.path", Wanted(config), find, began_earlier)
     if is_named or all(split_of(Path(path).stem) == "test" and Path(path).is_file() for path in paths):
         return found.left_out or found.val or found.train
     return found.left_out
