@@ -14,7 +14,7 @@ from typing import Any
 import yaml
 from fsspec.utils import glob_translate
 
-from lightning_dopt.files import first_line, read_text
+from lightning_dopt.files import first_line, read_bytes, read_text
 
 from ..errors import InputError
 from ..splits import split_of
@@ -72,6 +72,8 @@ class Card:
                 raise InputError(f"--data.config={config}: no such configuration or subfolder has shards")
 
     def _read_header(self, file: Path) -> None:
+        if b"---" not in read_bytes(file, 64).replace(b"\0", b""):  # a plain README may have any encoding
+            return
         found = re.match(r"\s*---\s*\n(.*?)\n---", read_text(file), re.DOTALL)
         # This loader keeps a class named `no` or `01` as it is written.
         header = (found and yaml.load(found[1], yaml.BaseLoader)) or {}
