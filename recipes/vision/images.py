@@ -29,7 +29,7 @@ class Span(NamedTuple):
     hash: int
 
 
-@dataclass(frozen=True, order=True)
+@dataclass(order=True, unsafe_hash=True, slots=True)  # a frozen one is much slower to create
 class Picture:
     """An image and its class."""
 
@@ -91,13 +91,14 @@ class PackedImages(Sequence[Picture]):
 
     def __iter__(self) -> Iterator[Picture]:
         for start in range(0, len(self), _CHUNK):
-            for entry in self.entries[start : start + _CHUNK].tolist():
-                yield self._picture(*entry)
+            chunk = self.entries[start : start + _CHUNK]
+            yield from map(self._picture, *(chunk[name].tolist() for name in chunk.dtype.names or ()))
 
-    def _picture(self, number: int, row: int, label: int, *place: int) -> Picture:
-        shard = self.shards[number]
-        span = Span(shard.links.get(str(row), shard.plain), *place)
-        return Picture(self.labels[label], f"{shard.name}, row {row}", f"{shard.file}, row {row}", span)
+    def _picture(self, number: int, row: int, label: int, start: int, size: int, content_hash: int) -> Picture:
+        name, file, plain, links = self.shards[number]
+        span = Span(links.get(str(row), plain) if links else plain, start, size, content_hash)
+        place = f", row {row}"
+        return Picture(self.labels[label], name + place, file + place, span)
 
 
 def labels_of(images: Sequence[Picture]) -> tuple[list[str], np.ndarray]:
