@@ -19,16 +19,19 @@ from typing_extensions import override
 from lightning_dopt.callbacks import DifferentialPrivacy
 from lightning_dopt.data import PartitionSampler, PoissonSampler
 from lightning_dopt.files.terminal import printable
-from lightning_dopt.lightning import LightningDataModule, rank_zero_info, rank_zero_warn
+from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.tools import check_float, check_int
 
 from ..._common.continuing import continuing
+from ..._common.data_sets import hub
+from ..._common.data_sets.choice import Wanted
 from ..._common.data_sharing import PAD, Shares, gather, on_every_rank
 from ..._common.data_weights import DataWeights
 from ..._common.errors import InputError
 from ..._common.resuming import another_run, compare
 from ..._common.splits import NO_TEST_SPLIT, split_of_path
 from ..._common.wording import listed
+from ..._earlier.runs import VersionedData
 from . import cache, files, parallel, preview, private_data, rows, sources
 from .copies import Copies
 from .dataset import Split, collate
@@ -45,7 +48,7 @@ _READER = 5
 """The version of the reader. Raise it when the same files may give other tokens: earlier runs then continue with a warning."""
 
 
-class TextData(LightningDataModule):
+class TextData(VersionedData):
     """Reads and tokenizes files for a :class:`CausalLM`.
 
     Ranks with equal data divide it; a rank with other data reads all of its own. An epoch ends when every rank has read its
@@ -70,7 +73,7 @@ class TextData(LightningDataModule):
             hold the same ones. Needed only if there are such ranks.
         cache: The folder that keeps tokenized files. ``None`` means ``~/.cache/lightning_dopt/tokens``, and keeps neither files
             below 1 MB nor those of a private run.
-        config: The configuration of a data set of the hub.
+        config: The configuration of a data set.
         split: Its split for training, such as ``train[:1000]``. For files, ``all`` trains on each, whatever its name is.
         val_split: Its split for validation; ``None`` takes one that is named so.
         weights: A CSV file of ``dopt recipes run weigh``. Examples are repeated or left out in proportion to their weights.
@@ -113,7 +116,7 @@ class TextData(LightningDataModule):
         self.weights = weights
         self.test_path = test_path
         self.packing = packing
-        self._hub_config = config
+        self._wanted = Wanted(config, split, val_split)
         self.val_fraction = check_float(name, "val_fraction", val_fraction, 0.0, 1.0, open_high=True)
         self.max_val = check_int(name, "max_val", max_val, 1)
         column_names = None
@@ -130,23 +133,26 @@ class TextData(LightningDataModule):
         self.encoding = codec_name(encoding)
         self._separates_copies = True
         """Whether copies of held-out text are cut out of training. Runs of earlier releases continue without that."""
+        self.tokens_per_example = 1.0
+        """The mean number of tokens with a loss in the training examples of all ranks."""
+        self.has_chats = False
+        """After ``setup``: whether any rank has chats."""
+        self._choose_files()
 
-        found = sources.choose(self._paths, val_path, config, split, val_split, self._find)
+    def _choose_files(self) -> None:
+        found = sources.choose(self._paths, self.val_path, self._wanted, self._find, self.began_earlier)
+        self._is_described = found.is_described
         self._files = self._without_unrelated(found.train)
         self._val_files = found.val
         self._other_files = found.left_out
         self._on_hub = found.on_hub
-        if found.left_out and test_path is None:
+        if found.left_out and self.test_path is None:
             count = len(found.left_out)
             message = f"{self.path}: {count} file(s) of other splits are left out: {listed(found.left_out, 3)}"
             warnings.warn(message, stacklevel=1)
         for chosen in (self._files, self._val_files):
             if chosen:
                 self._check_first_records(chosen)
-        self.tokens_per_example = 1.0
-        """The mean number of tokens with a loss in the training examples of all ranks."""
-        self.has_chats = False
-        """After ``setup``: whether any rank has chats."""
 
     def _find(self, path: str, option: str, whole: bool) -> dict[str, list[Path]]:
         found = files.find(path, option)
@@ -198,6 +204,7 @@ class TextData(LightningDataModule):
     @override
     def setup(self, stage: str) -> None:
         """Tokenize the files, and agree with the other ranks on who reads what. Collective."""
+        self._look_ahead(stage)
         assert self.trainer is not None
         module: Any = self.trainer.lightning_module
         callbacks: list[Any] = self.trainer.callbacks  # type: ignore[attr-defined]
@@ -225,7 +232,7 @@ class TextData(LightningDataModule):
             privacy.private_validation |= any(gather(self.trainer, not self._val_files))
         else:
             self._declare()
-        self._shares = Shares(self.trainer, self.train.fingerprint, len(self._rows))
+        self._shares = Shares(self.trainer, self.train.fingerprint, len(self._rows), at_random=not self.began_earlier)
         self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
         self._shares.training()  # refuses too little data
         self._compare_ranks()
@@ -247,7 +254,10 @@ class TextData(LightningDataModule):
 
     def _read_test(self, model: Tokenization) -> Split:
         paths = self._paths if self.test_path is None else files.as_list(self.test_path)
-        chosen = sources.for_testing(paths, self._hub_config, self._find, is_named=self.test_path is not None)
+        is_named = self.test_path is not None
+        has_config = paths == self._paths or hub.name_in(paths[0])
+        config = self._wanted.config if has_config else None
+        chosen = sources.for_testing(paths, config, self._find, is_named, self.began_earlier and not is_named)
         if not chosen:
             _, held_out = self._read(model)
             if not len(held_out):
@@ -302,6 +312,11 @@ class TextData(LightningDataModule):
         self._context = self.context or min(CONTEXT, limit or CONTEXT)
 
     def _read(self, model: Tokenization) -> tuple[Split, Split]:
+        if self.began_earlier and self._is_described:
+            described = self._files
+            self._choose_files()
+            if self._files != described:
+                rank_zero_info("this run began with an earlier release, so it keeps the files that it was trained on")
         self._choose_context(model)
         weights = None if self.weights is None else DataWeights(self.weights)
         examples = self._examples(self._files, model, self.path, weights)
@@ -561,6 +576,7 @@ class TextData(LightningDataModule):
             "fingerprints": self._fingerprints,
             "reader": _READER,
             "separates_copies": self._separates_copies,
+            **self.mark(),
         }
 
     @override
@@ -575,6 +591,8 @@ class TextData(LightningDataModule):
             return
         before, now = ({"packing": False} | state["options"] for state in (state_dict, self.state_dict()))
         compare(trainer, *({f"--data.{name}": options[name] for name in before} for options in (before, now)))
+        if self._follow(state_dict):
+            self.setup("fit")
         # A run of an earlier release keeps its division of duplicates, unless the strategy has its loaders already.
         if not state_dict.get("separates_copies") and not trainer.strategy.restore_checkpoint_after_setup:
             self._separates_copies = False
