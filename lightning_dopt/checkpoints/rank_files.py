@@ -108,6 +108,10 @@ class RankFiles(ParallelStrategy):
 
     # ------------------------------------------------------------------ files
 
+    def as_main_file(self, checkpoint: State) -> State:
+        """Return a checkpoint in the form that users load. ``LowRank`` replaces this."""
+        return checkpoint
+
     @override
     def save_checkpoint(self, checkpoint: State, filepath: Any, storage_options: Any = None) -> None:
         """Write a file for each rank, then the main file with one model, then remove the files of the save before."""

@@ -206,16 +206,19 @@ class ReplicaCheckpoints:
                 if not strategy.interrupted:
                     # The name may contain metrics that differ between ranks, so that of rank 0 counts.
                     path = strategy.broadcast(path)
-                strategy.store.write_alone(checkpoint, path, write)
+                strategy.store.write_alone(self._main(checkpoint), path, write)
         finally:
             self.hide()
+
+    def _main(self, checkpoint: State) -> State:
+        return self.strategy.as_main_file(checkpoint) if self.strategy.is_global_zero else checkpoint
 
     def _save_all(
         self, checkpoint: State, given: State, path: Any, write: Callable[[State, Any], None], options: Any
     ) -> None:
         strategy = self.strategy
         assert strategy.consensus is not None
-        main = ordinary(checkpoint)
+        main = self._main(ordinary(checkpoint))
         # Both of these read the consensus model, so they come before the replica's own weights are swapped in.
         in_main = strategy.store.contents(main, changing=strategy.consensus.swapped)
         origins = find_origins(checkpoint, given or self._state_dict())
@@ -261,7 +264,7 @@ class ReplicaCheckpoints:
         with warns_on_error(f"{path} cannot be written"):
             self.hide()
             with patched(self, _alone=True):
-                checkpoint = ordinary(_private.dump_checkpoint(trainer))
+                checkpoint = strategy.as_main_file(ordinary(_private.dump_checkpoint(trainer)))
             mark_unfinished(checkpoint, trainer.lightning_module)
             whole_files.direct(strategy.checkpoint_io).save_checkpoint(tensors.separated(checkpoint), path)
             say(f"[rank {strategy.global_rank}] has saved its replica of step {trainer.global_step} as {path}")

@@ -202,6 +202,7 @@ class RanksRestart(RestartCheckpoint):
         checkpoint = TrainerLoop(trainer).checkpoint_of(strategy.lightning_module_state_dict())
         if trainer.local_rank == 0 and not trainer.is_global_zero:
             with suppress(OSError, PicklingError, AttributeError, TypeError):  # the save before has said so
+                checkpoint = strategy.as_main_file(checkpoint)
                 whole_files.WholeFiles().save_checkpoint(tensors.separated(checkpoint), self._folder / layout.MODEL)
 
     @override

@@ -21,6 +21,7 @@ from lightning_dopt.checkpoints.rank_store import warns_on_error
 from lightning_dopt.checkpoints.tensors import separated
 from lightning_dopt.checkpoints.whole_files import WholeFiles
 from lightning_dopt.lightning import ModelCheckpoint, rank_zero_warn
+from lightning_dopt.lowrank.merged import unmerge_checkpoint
 from lightning_dopt.sites import snapshots, trees
 from lightning_dopt.sites.features.metrics.best import BestExchange, Candidate, Choice, Claim, is_same, quality
 from lightning_dopt.strategies.base.loop import TrainerLoop
@@ -203,16 +204,18 @@ def copy_to_machines(trainer: Any) -> None:
         saver.best_model_path = str(own.parent / f"machine{trainer.node_rank}" / own.name)
         if trainer.local_rank == 0:
             with warns_on_error(f"{saver.best_model_path} cannot be written"):
-                WholeFiles().save_checkpoint(separated(checkpoint), saver.best_model_path)
+                WholeFiles().save_checkpoint(separated(strategy.as_main_file(checkpoint)), saver.best_model_path)
     strategy.barrier()
 
 
 def _read(own_path: str) -> dict[str, Any]:
     """Map a checkpoint that this machine has saved into memory; empty unless it is a local file of ``torch.save``."""
     try:
-        return torch.load(own_path, map_location="cpu", mmap=True, weights_only=False)
+        checkpoint: dict[str, Any] = torch.load(own_path, map_location="cpu", mmap=True, weights_only=False)
     except (OSError, RuntimeError):
         return {}
+    unmerge_checkpoint(checkpoint)  # of a low-rank model, only the factors travel
+    return checkpoint
 
 
 def _hashes(state: Mapping[str, Any]) -> dict[str, str]:
