@@ -27,7 +27,7 @@ from lightning_dopt.lightning import (
     rank_zero_info,
     rank_zero_warn,
 )
-from lightning_dopt.lowrank import earlier_layers, factor_rates, in_checkpoints, merged, report
+from lightning_dopt.lowrank import earlier_layers, factor_rates, in_checkpoints, merged, notes, report
 from lightning_dopt.lowrank.choice import DEFAULT_BLOCKS, Request
 from lightning_dopt.lowrank.convert import Conversion, apply, check_init, conversions, convert_as, prepare
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
@@ -56,7 +56,7 @@ class LowRank(Callback):
         Trainer(callbacks=[LowRank(rank=0.25, method="diagonal")])  # from scratch
 
     Works for fit, validate, test and predict, with resumed runs, and with every strategy that trains whole models. A
-    module is converted only once. Checkpoints are ordinary ones, with the weights of the converted module; ``load`` loads
+    module is converted only once. Without ``merge``, checkpoints have the weights of the converted module; ``load`` loads
     them without a Trainer. With CR-Net the smallest and the largest ``|c(beta)|`` are logged as ``lowrank/min_beta`` and
     ``lowrank/max_beta``. With ReLoRA this callback does the restarts, and with Grass it selects the rows.
 
@@ -73,7 +73,7 @@ class LowRank(Callback):
             groups of their own, after all others.
         calibration_batches: The training batches of each rank on which ``init="svd"`` looks at the layers' outputs. With 0 it
             approximates the weights alone, which loses much more.
-        merge: Whether the module has ordinary dense layers again after a fit, so that it can be saved and loaded without this
+        merge: Whether checkpoints have dense weights, and the module dense layers after a fit, so that both load without this
             package. A further fit continues with the factors. ``None`` means yes for ``"diagonal"``, and no for other methods.
 
     Raises:
@@ -174,7 +174,7 @@ class LowRank(Callback):
                 _prepare_for_shards(pl_module)
 
         undo = patch(pl_module, configure_model=configure_model)
-        low_rank_files.adapt(trainer, _conversions_of)
+        low_rank_files.adapt(trainer, self)
         if stage == "fit":
             strategy = trainer.strategy
             patch(strategy, setup_optimizers=partial(self._setup_optimizers, strategy.setup_optimizers))
@@ -196,6 +196,8 @@ class LowRank(Callback):
         elif not self._has_options(before):
             raise RefusalError(f"LowRank: the module was already converted, with {before}")
         self._conversions = conversions(module)
+        if self._merges and not low_rank_checks.has_shards(trainer):
+            notes.add_to_save_pretrained(module, conversions, merged.merge_checkpoint)
 
     def _convert_dense(self, trainer: Trainer, module: LightningModule, stage: str, path: Any) -> None:
         weights = report.count(module.parameters())
@@ -272,8 +274,6 @@ class LowRank(Callback):
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Merge the factors. A process that waits for its workers does so itself, once it has their factors."""
         LostWrites.active = None
-        if self._merges and not low_rank_checks.has_shards(trainer):
-            low_rank_files.merge_kept(trainer)
         if not _private.is_started_by_fork_or_spawn(trainer):
             self._merge(trainer, pl_module)
 
@@ -388,7 +388,8 @@ class LowRank(Callback):
         if _fits_without_callback(module):
             for name in {each["method"]["name"] for each in saved} & {"ReLoRA", "Grass"}:
                 raise RefusalError(f"the checkpoint was trained with {name}; add the callback LowRank to continue it")
-        merged.unmerge_checkpoint(checkpoint)
+        if not merged.unmerge_checkpoint(checkpoint):
+            return
         if saved:
             merged.forget(module)
         convert_as(module, saved)
@@ -450,12 +451,9 @@ def _prepare_for_shards(module: nn.Module) -> None:
             layer.prepare_for_shards()
 
 
-def _conversions_of(trainer: Any) -> list[Conversion]:
-    return next((each._conversions for each in trainer.callbacks if isinstance(each, LowRank)), [])
-
-
 def _conversions_of_worker(trainer: Any) -> tuple[list[Conversion], Any]:
-    return _conversions_of(trainer), getattr(trainer.lightning_module, _MARK, None)
+    saved = next((each._conversions for each in trainer.callbacks if isinstance(each, LowRank)), [])
+    return saved, getattr(trainer.lightning_module, _MARK, None)
 
 
 def _convert_parent(trainer: Any, of_worker: tuple[list[Conversion], Any]) -> None:
@@ -468,10 +466,10 @@ def _convert_parent(trainer: Any, of_worker: tuple[list[Conversion], Any]) -> No
     merged.forget(module)
     convert_as(module, saved)
     setattr(module, _MARK, options)
-    low_rank_files.adapt(trainer, _conversions_of)
     for callback in trainer.callbacks:
         if isinstance(callback, LowRank):
             callback._conversions = saved
+            low_rank_files.adapt(trainer, callback)
             _after_next_load(module, partial(callback._merge, trainer, module))
 
 

@@ -49,24 +49,15 @@ def after_backward(call: Callable[[], None]) -> None:
     torch.autograd.Variable._execution_engine.queue_callback(call)
 
 
-def with_tensors(module: nn.Module, state: dict[str, Any], prefix: str = "", is_low_rank: bool = False) -> nn.Module:
-    """Return a copy of the tree of modules with the tensors of a state dict.
-
-    Only low-rank layers and their parts keep their classes. Those of a library may not bear a copy, or watch their children.
-    """
-    is_ours = any(kind.__module__.startswith((f"{__package__}.", "peft.")) for kind in type(module).__mro__)
-    is_low_rank = is_low_rank or is_ours or hasattr(type(module), "dense_class")
-    twin = nn.Module()
-    if is_low_rank:
-        twin = object.__new__(type(module))
-        for name, value in vars(module).items():
-            vars(twin)[name] = copy.copy(value) if type(value) in (dict, OrderedDict, list, set) else value
-    for name in module._parameters:
-        if prefix + name in state:
-            twin._parameters[name] = nn.Parameter(state[prefix + name], requires_grad=False)
-    for name, buffer in module._buffers.items():
+def with_tensors(layer: nn.Module, state: dict[str, Any], prefix: str) -> nn.Module:
+    """Return a shallow copy of a low-rank layer and its parts, with the tensors of a state dict."""
+    twin = object.__new__(type(layer))
+    for name, value in vars(layer).items():
+        vars(twin)[name] = copy.copy(value) if type(value) in (dict, OrderedDict, list, set) else value
+    for name, _ in layer.named_parameters(recurse=False):
+        twin._parameters[name] = nn.Parameter(state[prefix + name], requires_grad=False)
+    for name, buffer in layer._buffers.items():
         twin._buffers[name] = state.get(prefix + name, buffer)
-    for name, child in module._modules.items():
-        if child is not None and not isinstance(child, torch.jit.ScriptModule):
-            twin._modules[name] = with_tensors(child, state, f"{prefix}{name}.", is_low_rank)
+    for name, child in layer.named_children():
+        twin._modules[name] = with_tensors(child, state, f"{prefix}{name}.")
     return twin

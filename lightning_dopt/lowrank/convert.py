@@ -12,7 +12,7 @@ from torch import nn
 from lightning_dopt._utils import user_code
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lowrank import _private, earlier_layers, notes, products, report
+from lightning_dopt.lowrank import _private, earlier_layers, notes, products, recovery, report
 from lightning_dopt.lowrank.choice import Conversion, Request, choose, choose_as_before, ranks_of
 from lightning_dopt.lowrank.cross_layer import FirstLinear, open_passes_in
 from lightning_dopt.lowrank.matrices import Matrix, is_conv1d, joined
@@ -205,6 +205,8 @@ def _join_blocks(model: nn.Module, method: Method, conversion: Conversion) -> No
         open_passes_in(model, conversion["blocks"])
     setattr(stack, RECORD, conversion)
     notes.accept_advice(stack)
+    if method.equals_matrix:
+        _private.before_loading(stack, recovery.load_merged)
 
 
 def _accept_earlier_weights(model: nn.Module, request: Request, chosen: list[Conversion]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from lightning_dopt.checkpoints.format import EXPORT_KEY
 from lightning_dopt.lowrank.convert import Conversion
 
 _NOT_MATRICES = ("CRNet", "CoLA")
@@ -22,6 +23,14 @@ def conversions_in(checkpoint: Mapping[str, Any], about: Mapping[str, Any] | Non
     found = state.get("conversions") or (about or {}).get("low_rank") or state.get("options") or []
     # Earlier releases have stored only the options of the callback.
     return [found] if isinstance(found, dict) else found
+
+
+def make_ordinary(checkpoint: dict[str, Any]) -> None:
+    """Remove the conversions from the checkpoint of a model that is dense for good."""
+    if state := callback_state(checkpoint):
+        checkpoint["callbacks"] = {key: each for key, each in checkpoint["callbacks"].items() if each is not state}
+    if about := {key: value for key, value in checkpoint.pop(EXPORT_KEY, {}).items() if key != "low_rank"}:
+        checkpoint[EXPORT_KEY] = about
 
 
 def of_network(about: Mapping[str, Any]) -> list[Conversion]:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.utils import parametrize
 
 from lightning_dopt.lowrank import _private
@@ -56,6 +56,17 @@ class Matrix:
         if is_conv1d(self.layer):
             return shape[1], shape[0]
         return shape[-2], shape[-1]
+
+    @property
+    def factors(self) -> Any:
+        """After a conversion, the module that has its factors."""
+        return getattr(self.layer, f"{self.parameter}_factors", self.layer)
+
+    def as_rows(self, weight: Tensor) -> Tensor:
+        """Return a dense weight of this layer with a row for each output."""
+        if isinstance(self.layer, CONVOLUTIONS):
+            return weight.flatten(1)
+        return weight.T if is_conv1d(self.layer) or getattr(self.layer, "transposed", False) else weight
 
     def size_at(self, rank: int) -> int:
         """Return the elements of its plain factors."""

@@ -6,22 +6,21 @@ The factors hold only as long as nobody changes the matrices that were made of t
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from torch import Tensor, nn
 
+from lightning_dopt.compress._precision import full_precision
 from lightning_dopt.engine.equal import digests
-from lightning_dopt.lowrank import _private
+from lightning_dopt.lowrank import _private, in_checkpoints, notes
 from lightning_dopt.lowrank.convert import conversions, convert_as
-from lightning_dopt.lowrank.merging import make_dense
-from lightning_dopt.lowrank.notes import without_advice
+from lightning_dopt.lowrank.merging import low_rank_layers, make_dense
 
 KEY = "lightning_dopt.low_rank_factors"
 """The entry with the factors in the checkpoint of a merged model."""
 _ATTRIBUTE = "_low_rank_factors"
-_SAVED = "_low_rank_products"
 _OF_TORCH = frozenset(vars(nn.Module()))
 
 
@@ -39,10 +38,7 @@ def merge(model: nn.Module) -> None:
     """Give a converted model its dense layers."""
     made = conversions(model)
     before = model.state_dict(keep_vars=True)
-    make_dense(model)
-    # A network that is pickled whole must not refer to this package.
-    for part in model.modules():
-        _private.remove_our_loading_hooks(part)
+    _make_plain(model)
     after = model.state_dict(keep_vars=True)
     products = [name for name in after if name not in before]
     vars(model)[_ATTRIBUTE] = {
@@ -50,6 +46,13 @@ def merge(model: nn.Module) -> None:
         "factors": {name: tensor for name, tensor in before.items() if name not in after},
         "digests": dict(zip(products, digests(after[name] for name in products), strict=True)),
     }
+
+
+def _make_plain(model: nn.Module) -> None:
+    make_dense(model)
+    # A network that is pickled whole must not refer to this package.
+    for part in model.modules():
+        _private.remove_our_loading_hooks(part)
 
 
 def _kept(model: nn.Module) -> dict[str, Any] | None:
@@ -84,12 +87,9 @@ def unmerge(model: nn.Module) -> bool:
 @contextmanager
 def saving(model: nn.Module) -> Iterator[None]:
     """Within the block, a merged model has its factors, as strategies expect. Then it has the same dense layers as before."""
-    kept = _kept(model) if is_merged(model) else None
-    if kept is None:
+    if not is_merged(model) or _kept(model) is None:
         yield
         return
-    state = model.state_dict()
-    products = {name: state[name] for name in kept["digests"]}
     with ExitStack() as stack:
         for part in model.modules():
             own = {name: copy.copy(value) if name in _OF_TORCH else value for name, value in vars(part).items()}
@@ -97,7 +97,7 @@ def saving(model: nn.Module) -> Iterator[None]:
         for weight in model.parameters():
             stack.callback(weight.requires_grad_, weight.requires_grad)
         unmerge(model)
-        vars(model)[_SAVED] = list(kept["factors"]), products
+        notes.add_to_save_pretrained(model, conversions, merge_checkpoint)
         yield
 
 
@@ -107,48 +107,64 @@ def _restore(part: nn.Module, kind: type, attributes: dict[str, Any]) -> None:
     vars(part).update(attributes)
 
 
-def merge_checkpoint(model: nn.Module, checkpoint: dict[str, Any]) -> bool:
-    """Within :func:`saving`, give a checkpoint dense weights, with the factors beside them. Return whether it has got those."""
-    if _SAVED not in vars(model):
+def merge_checkpoint(model: nn.Module, checkpoint: dict[str, Any]) -> dict[str, Any]:
+    """Give the checkpoint of a converted model dense weights, with the factors beside them, and return it."""
+    state = checkpoint["state_dict"] = copy.copy(checkpoint["state_dict"])
+    names = {value.data_ptr(): name for name, value in state.items() if type(value) is Tensor and not value.is_sparse}
+    factors: dict[str, Tensor] = {}
+    products: dict[str, Tensor] = {}
+    for path, layer in low_rank_layers(model).items():
+        prefix = f"{path}."
+        first, weight = next(layer.named_parameters())
+        if prefix + first not in state and type(weight) is nn.Parameter:  # a hook has renamed or dropped it
+            prefix = names.get(weight.data_ptr(), prefix).removesuffix(first)
+        before = layer.state_dict(prefix=prefix)
+        if not before.keys() <= state.keys():
+            continue
+        holder = nn.Sequential(_private.with_tensors(layer, state, prefix))
+        with full_precision(weight.device):
+            make_dense(holder)
+        after = holder[0].state_dict(prefix=prefix)
+        factors |= {name: state.pop(name) for name in before if name not in after}
+        # The device may have no room for the dense model.
+        products |= {name: value.cpu() for name, value in after.items() if name not in before}
+    if products:
+        state.update(products)
+        checkpoint[KEY] = {"factors": factors, "products": list(products), "digests": digests(products.values())}
+        checkpoint[KEY]["types"] = [str(each.dtype) for each in factors.values()]
+        if "hyper_parameters" in checkpoint:
+            checkpoint["hyper_parameters"] = _with_dense_networks(checkpoint["hyper_parameters"], model)
+    return checkpoint
+
+
+def _with_dense_networks(value: Any, model: nn.Module) -> Any:
+    """Copy any object, and merge the parts of a model in it. The model's tensors are shared."""
+    attributes = [each for part in model.modules() for each in vars(part).values() if isinstance(each, Tensor)]
+    copies: dict[int, Any] = {id(each): each for each in (*model.parameters(), *model.buffers(), *attributes)}
+    value = copy.deepcopy(value, copies)
+    for part in model.modules():
+        if copies.get(id(part), part) is not part and part not in low_rank_layers(part).values():
+            _make_plain(copies[id(part)])
+    return value
+
+
+def is_edited(checkpoint: dict[str, Any]) -> bool:
+    """Return whether the dense weights of a merged checkpoint have changed without their factors."""
+    kept = checkpoint.get(KEY, {})
+    # Files of 0.6.0 have no hashes, and a plugin may have cast all tensors alike.
+    if "digests" not in kept or kept["types"] != [str(each.dtype) for each in kept["factors"].values()]:
         return False
-    _replace_factors(checkpoint, *vars(model)[_SAVED])
-    return True
-
-
-def merge_saved(model: nn.Module, checkpoint: dict[str, Any]) -> bool:
-    """Do the same for an earlier checkpoint of a converted model. Return ``False`` if that lacks some of the model's weights."""
-    state = checkpoint.get("state_dict", {})
-    layers = _private.with_tensors(model, state)
-    before = _names_and_tensors(layers)
-    if not model.state_dict().keys() <= state.keys() or not make_dense(layers):
-        return False
-    after = _names_and_tensors(layers)
-    factors = [name for name in before if name not in after]
-    if not all(name in state for name in factors if isinstance(before[name], nn.Parameter)):
-        return False  # the module renames its weights
-    for name in state.keys() - without_advice(state).keys():
-        del state[name]
-    _replace_factors(checkpoint, factors, {name: after[name].detach() for name in after if name not in before})
-    return True
-
-
-def _names_and_tensors(model: nn.Module) -> dict[str, Tensor]:
-    return dict([*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)])
-
-
-def _replace_factors(checkpoint: dict[str, Any], names: list[str], products: dict[str, Tensor]) -> None:
     state = checkpoint["state_dict"]
-    checkpoint[KEY] = {
-        "factors": {name: state.pop(name) for name in names if name in state},
-        "products": list(products),
-    }
-    state.update(products)
+    return bool(digests(state[name] for name in kept["products"] if name in state) != kept["digests"])
 
 
-def unmerge_checkpoint(checkpoint: Mapping[str, Any]) -> None:
-    """Put the factors in the place of their products, if this is the checkpoint of a merged model."""
-    if KEY in checkpoint:
-        state = checkpoint["state_dict"]
-        for name in checkpoint[KEY]["products"]:
-            state.pop(name, None)
-        state.update(checkpoint[KEY]["factors"])
+def unmerge_checkpoint(checkpoint: Any) -> bool:
+    """Put the factors of a merged checkpoint in the place of their products. Return ``False``, and keep those, if edited."""
+    if is_edited(checkpoint):
+        in_checkpoints.make_ordinary(checkpoint)
+        return False
+    if kept := checkpoint.pop(KEY, None):
+        for name in kept["products"]:
+            checkpoint["state_dict"].pop(name, None)
+        checkpoint["state_dict"].update(kept["factors"])
+    return True

@@ -41,6 +41,13 @@ def merge(model: nn.Module) -> nn.Module:
     return model
 
 
+def low_rank_layers(model: nn.Module) -> dict[str, nn.Module]:
+    """Return the layers that have factors in place of a weight, under all their paths."""
+    kinds = (Factors, GrassLinear, *map(type, lora_layers(model).values()))
+    parts = model.named_modules(remove_duplicate=False)
+    return {path: part for path, part in parts if isinstance(part, kinds) or products.factored(part)}
+
+
 @torch.no_grad()
 def make_dense(model: nn.Module) -> bool:
     """Give a model its dense layers, and return whether it had others. One that equals no matrix only gets the right shape."""

@@ -20,7 +20,7 @@ _NOTE = "NOTE: these layers have low rank;"
 ADVICE = (
     f"{_NOTE} load them with lightning_dopt.callbacks.LowRank.load(YourModule, path), or with a Trainer that has the callback "
     "of the fit. In a command, repeat --trainer.callbacks+=lightning_dopt.callbacks.LowRank and its options. For ordinary "
-    "weights, train with LowRank(method='diagonal') or LowRank(method='factored', merge=True), and take the last checkpoint"
+    "weights, train with LowRank(method='diagonal') or LowRank(method='factored', merge=True)"
 )
 """An empty entry of a checkpoint's weights, below a converted stack. A dense model prints it as an unexpected key."""
 
@@ -53,11 +53,11 @@ def refuse_from_pretrained(folder: Path) -> None:
     file.write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
 
 
-def add_to_save_pretrained(model: nn.Module, conversions: Callable[[nn.Module], list[dict[str, Any]]]) -> None:
-    """Let each converted model of transformers within a module save a folder that :func:`~.saved.load` reads."""
+def add_to_save_pretrained(model: nn.Module, conversions: Callable[[nn.Module], Any], merge: Any = None) -> None:
+    """Let each converted model of transformers save a folder for :func:`~.saved.load`, or an ordinary one by ``merge``."""
     for module in model.modules():
         if any(kind.__name__ == "PreTrainedModel" for kind in type(module).__mro__) and conversions(module):
-            vars(module)["save_pretrained"] = partial(_save_pretrained, module, conversions)
+            vars(module)["save_pretrained"] = partial(_save_pretrained, module, conversions, merge=merge)
 
 
 def remove_from(module: nn.Module) -> None:
@@ -67,16 +67,19 @@ def remove_from(module: nn.Module) -> None:
 
 
 def _save_pretrained(
-    model: Any, conversions: Callable[..., Any], save_directory: Any, *args: Any, **options: Any
+    model: Any, conversions: Callable[..., Any], save_directory: Any, *args: Any, merge: Any = None, **options: Any
 ) -> None:
     from safetensors.torch import save_file
 
     # transformers empties the dictionary, and writes some weights under other names.
     state = dict(options.get("state_dict") or model.state_dict())
-    type(model).save_pretrained(model, save_directory, *args, **options)
     folder = Path(save_directory)
+    if merge:
+        options["state_dict"] = merge(model, {"state_dict": state})["state_dict"]
+        (folder / CONVERSIONS).unlink(missing_ok=True)
+    type(model).save_pretrained(model, save_directory, *args, **options)
     is_first = not dist.is_initialized() or dist.get_rank() == 0
-    if is_first and (folder / "config.json").is_file() and conversions(model):
+    if is_first and not merge and (folder / "config.json").is_file() and conversions(model):
         save_file({name: tensor.to("cpu", copy=True).contiguous() for name, tensor in state.items()}, folder / WEIGHTS)
         write_conversions(conversions(model), folder)
         refuse_from_pretrained(folder)

@@ -267,18 +267,9 @@ class LeavesAFolder:
         return os.makedirs, ("unpickled", 0o777, True)
 
 
-def test_a_merge_unpickles_only_what_its_own_trainer_has_saved():
-    def train(**options):
-        module = Regressor(Net, adam)
-        module.on_save_checkpoint = lambda checkpoint: checkpoint.update(custom=LeavesAFolder())
-        saver = ModelCheckpoint("run", "best", monitor="step", mode="min", every_n_train_steps=2)
-        fit(module, LowRank(3, "diagonal"), saver, **options)
-
-    train()
-    os.rmdir("unpickled")
-    checkpoint = torch.load("run/best.ckpt", weights_only=True)
-    torch.save(checkpoint, "resumed.ckpt")
-    torch.save(checkpoint | {"custom": LeavesAFolder()}, "run/best.ckpt")
-    with pytest.warns(UserWarning, match="best.ckpt cannot get dense weights"):
-        train(path="resumed.ckpt", steps=8)
+def test_a_merge_unpickles_nothing():
+    module = Regressor(Net, adam)
+    module.on_save_checkpoint = lambda checkpoint: checkpoint.update(custom=LeavesAFolder())
+    fit(module, LowRank(3, "diagonal"), ModelCheckpoint("run", "best", every_n_train_steps=2))
+    assert os.path.exists("run/best.ckpt")
     assert not os.path.exists("unpickled")
