@@ -24,7 +24,12 @@ from recipes.papers.llm import low_rank
 
 NARROW = "dense, narrow"
 MODELS = ("dense", NARROW, "diagonal", "CR-Net")
-HIDDEN = {64: 172, 128: 344}
+LONGER = "dense, narrow, in the diagonal's time"
+"""It gets as many more steps as its steps are faster."""
+ROWS = (*MODELS[:2], LONGER, *MODELS[2:])
+WIDE = 512
+"""A width at which the diagonal uses its thin factors. Only its costs are measured."""
+HIDDEN = {64: 172, 128: 344, WIDE: 1376}
 """The width of the feed-forward layer for each width of the dense model."""
 FIRST_RATES = {64: 12e-3, 128: 6e-3}
 COMMON = {"layers": 4, "heads": 4, "context": 64, "batch": 8, "rank": 0.25}
@@ -42,7 +47,11 @@ def train(runs: Runs, text: Text, width: int, name: str, seed: int, share: float
 
     def measure() -> Result:
         args = options(width, share)
-        loss = low_rank.train(low_rank.METHODS[name], rate, args, seed, text, args.steps)["loss"]
+        if name == LONGER:
+            args.steps = round(args.steps * runs.result(f"{width}; costs", costs, text, width)["diagonal"]["time"])
+            args.warmup = args.steps // 10
+        method = low_rank.METHODS[NARROW if name == LONGER else name]
+        loss = low_rank.train(method, rate, args, seed, text, args.steps)["loss"]
         return {"loss": round(loss, 4), "rate": rate, "share": share}
 
     key = f"{width}; {name}; seed {seed}; {rate:g}; {share:g}"
@@ -60,16 +69,16 @@ def tune_and_repeat(runs: Runs, text: Text, width: int, name: str) -> None:
         loss(seed, *setting)
 
 
-def costs(text: Text, width: int) -> Result:
+def costs(text: Text, width: int, models: tuple[str, ...] = MODELS, steps: int = 10) -> Result:
     """Return the weights, the peak bytes and the processor time of each model. They take turns, so that load hits all alike."""
     args = options(width)
     short = Namespace(**vars(args) | {"val_batches": 1})
     turns = [
-        {name: low_rank.train(low_rank.METHODS[name], 1e-3, short, 0, text, 10)["seconds"] for name in MODELS}
+        {name: low_rank.train(low_rank.METHODS[name], 1e-3, short, 0, text, steps)["seconds"] for name in models}
         for _ in range(7)
     ]
     found = {}
-    for name in MODELS:
+    for name in models:
         model = low_rank.make(low_rank.METHODS[name], args, 0)
         weights = sum(weight.numel() for weight in model.parameters())
         with_gradients_and_moments = 4 * sum(weight.nbytes for weight in model.parameters())
@@ -85,9 +94,10 @@ def table() -> tables.Table:
     """The losses of the reported seeds, with time and memory against the narrow model."""
     stored = tables.stored("lowrank_scratch")
     rows = []
-    for width in HIDDEN:
+    for width in FIRST_RATES:
         cost = stored[f"{width}; costs"]
-        for name in MODELS:
+        cost[LONGER] = cost[NARROW] | {"time": cost["diagonal"]["time"]}
+        for name in ROWS:
             starts = tuple(f"{width}; {name}; seed {seed};" for seed in SEEDS)
             runs = [run for key, run in stored.items() if key.startswith(starts)]
             if len(runs) < len(SEEDS):
@@ -98,6 +108,10 @@ def table() -> tables.Table:
             memory = cost[name]["bytes"] / cost[NARROW]["bytes"]
             ratios = [f"{cost[name]['time']:.2f}", f"{memory:.2f}"]
             rows.append([width, name, f"{cost[name]['weights']:,}", loss, setting, *ratios])
+    cost = stored[f"{WIDE}; costs"]
+    for name, own in cost.items():
+        ratios = [f"{own['time']:.2f}", f"{own['bytes'] / cost[NARROW]['bytes']:.2f}"]
+        rows.append([WIDE, name, f"{own['weights']:,}", "not trained", "", *ratios])
     columns = ["width", "model", "weights", "validation loss", "learning rate, share", "time", "memory"]
     command = "python -m benchmarks.lowrank.scratch tinyshakespeare/input.txt"
     spread = "mean and standard deviation of three seeds; time is the median of seven turns, and memory is exact"
@@ -107,8 +121,8 @@ def table() -> tables.Table:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("text", type=Path)
-    parser.add_argument("--widths", nargs="+", type=int, choices=HIDDEN, default=HIDDEN)
-    parser.add_argument("--models", nargs="+", choices=MODELS, default=(NARROW, "diagonal"))
+    parser.add_argument("--widths", nargs="+", type=int, choices=FIRST_RATES, default=FIRST_RATES)
+    parser.add_argument("--models", nargs="+", choices=ROWS, default=ROWS)
     args = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # they can triple the time of a step
@@ -116,6 +130,7 @@ def main() -> None:
     cut = len(whole) * 9 // 10
     text = whole[:cut], whole[cut:]
     runs = Runs(tables.RESULTS / "lowrank_scratch.json", COMMON | TRAINING | {"bytes": len(whole)})
+    runs.result(f"{WIDE}; costs", costs, text, WIDE, (NARROW, "plain low rank", "diagonal"), 3)
     for width in args.widths:
         for name in args.models:
             tune_and_repeat(runs, text, width, name)

@@ -24,7 +24,7 @@ from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.lowrank import CRNet, recompute
 from recipes.papers.llm import low_rank
 
-MODELS = ("dense", "dense, narrow", "diagonal", "CR-Net", "CoLA")
+MODELS = ("dense", "dense, narrow", "plain low rank", "diagonal", "CR-Net", "CoLA")
 LARGE = Namespace(vocabulary=32_000, layers=24, heads=32, width=2048, hidden=5461, context=256, batch=64, rank=448)
 
 
