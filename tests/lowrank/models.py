@@ -22,6 +22,16 @@ class Block(nn.Module):
         return x + self.mlp(x)
 
 
+class Mixed(Block):
+    def __init__(self, hidden):
+        super().__init__(hidden)
+        self.attention = nn.MultiheadAttention(16, 2)
+        self.convolution = nn.Conv1d(16, 16, 1)
+
+    def forward(self, x):
+        return super().forward(x + self.attention(x, x, x)[0] + self.convolution(x.T).T)
+
+
 class Net(nn.Module):
     def __init__(self, hidden=(24,) * 4, block=Block):
         super().__init__()

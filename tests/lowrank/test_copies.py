@@ -16,11 +16,11 @@ import lightning_dopt as dopt
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.checkpoints.tensors import each_once
 from lightning_dopt.export import export_checkpoint
-from tests.lowrank.models import Net, Task, named
-from tests.lowrank.test_libraries import Mixed, X
+from tests.lowrank.models import Mixed, Net, Task, named
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 
 pytestmark = pytest.mark.slow
+X = torch.arange(12.0).sin().view(3, 4)
 MixedNet = partial(Net, (24, 24), Mixed)
 assert_near = partial(assert_close, rtol=0, atol=1e-3)
 WEIGHT = "net.blocks.0.mlp.0.weight"

@@ -15,7 +15,7 @@ from torch.testing import assert_close
 from lightning_dopt import lowrank
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.export import export_checkpoint
-from tests.lowrank.models import Block, Net, named
+from tests.lowrank.models import Mixed, Net, named
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 from tests.support.versions import SHARDS
 
@@ -215,16 +215,6 @@ def test_the_line_names_the_better_method_unless_one_was_given(arguments, is_adv
 
 
 # ---------------------------------------------------------------------- an optimizer that exists already
-
-
-class Mixed(Block):
-    def __init__(self, hidden):
-        super().__init__(hidden)
-        self.attention = nn.MultiheadAttention(16, 2)
-        self.convolution = nn.Conv1d(16, 16, 1)
-
-    def forward(self, x):
-        return super().forward(x + self.attention(x, x, x)[0] + self.convolution(x.T).T)
 
 
 def optimizer_of(module):
