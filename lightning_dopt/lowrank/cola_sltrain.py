@@ -1,5 +1,7 @@
 """CoLA and SLTrain: low rank with a non-linearity between the factors, and low rank plus a sparse matrix."""
 
+# TorchScript cannot parse a comment that ignores two kinds of error.
+# mypy: disable-error-code="no-untyped-call"
 from __future__ import annotations
 
 import math
@@ -105,12 +107,11 @@ def _support(linear: nn.Linear, density: float) -> int:
 class SparseLinear(Factors):
     """``y = (scale b a + S) x + bias``; ``values`` are the elements of ``S`` at the flat positions ``support``."""
 
-    support: Tensor
-
     def __init__(self, linear: nn.Linear, rank: int, count: int, scale: float) -> None:
         super().__init__(linear, rank)
         self.scale = scale
         self.values = nn.Parameter(linear.weight.new_empty(count))
+        self.support: Tensor  # TorchScript cannot read this in the class
         self.register_buffer("support", linear.weight.new_empty(count, dtype=torch.int64))
         self._draw_sparse()
 
@@ -143,6 +144,8 @@ class SparseLinear(Factors):
 
     def forward(self, x: Tensor) -> Tensor:
         """Map (..., in) to (..., out)."""
+        if torch.jit.is_scripting() or torch.jit.is_tracing():  # type: ignore[attr-defined]
+            return functional.linear(x, whole_matrix(self.a, self.b, self.values, self.support, self.scale), self.bias)
         y: Tensor = _SparsePlusLowRank.apply(x, self.a, self.b, self.values, self.support, self.scale)
         return y if self.bias is None else y + self.bias.to(y.dtype)
 

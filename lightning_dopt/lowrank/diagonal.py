@@ -63,6 +63,9 @@ class DiagonalLinear(SparseLinear):
 
     def forward(self, x: Tensor) -> Tensor:
         """Map (..., in) to (..., out)."""
+        # TorchScript cannot read THIN_FROM.
+        if torch.jit.is_scripting():  # type: ignore[attr-defined]
+            return functional.linear(x, whole_matrix(self.a, self.b, self.values, self.support, 1.0), self.bias)
         if min(self.in_features, self.out_features) < THIN_FROM:
             return functional.linear(x, whole_matrix(self.a, self.b, self.values, self.support, 1.0), self.bias)
         y = functional.linear(functional.linear(x, self.a), self.b, self.bias)

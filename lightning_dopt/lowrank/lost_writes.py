@@ -53,8 +53,11 @@ def _checksum(product: Tensor) -> Tensor:
 
 def watched(product: Tensor, factor: Tensor) -> Tensor:
     """Return a product, which is watched if its factor is an ordinary parameter."""
-    if torch.compiler.is_compiling() or LostWrites.active is None:
-        return product
-    if type(factor) is nn.Parameter and not factor.is_meta:
-        LostWrites.active.note(product)
+    if not torch.jit.is_scripting():  # type: ignore[attr-defined]
+        _watch(product, factor)
     return product
+
+
+def _watch(product: Tensor, factor: Tensor) -> None:
+    if not torch.compiler.is_compiling() and LostWrites.active and type(factor) is nn.Parameter and not factor.is_meta:
+        LostWrites.active.note(product)

@@ -97,6 +97,7 @@ class Factors(nn.Module):
     Source of the initialization: the published code of CoLA (Liu et al., arXiv 2502.10940).
     """
 
+    __constants__ = ("transposed",)  # for TorchScript
     transposed = False
     """Whether the replaced layer had the transpose as its ``weight``."""
     starts_at_zero = False

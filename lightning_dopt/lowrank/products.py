@@ -31,7 +31,7 @@ class WeightFactors(nn.Module):
         super().__init__()
         weight = matrix.weight.detach()
         outputs, inputs = matrix.shape
-        self.shape = weight.shape
+        self.shape = tuple(weight.shape)
         self.rank = rank
         self.scale = (inputs + outputs) ** -0.5
         if not weight.is_meta and math.isfinite(scale := float(weight.std())):
@@ -57,12 +57,12 @@ class WeightFactors(nn.Module):
     def forward(self) -> Tensor:
         """Return the weight, in the type that it would have as a parameter."""
         # A rank may hold only some of the experts.
-        product = (self.b @ self.a).to(self.a.dtype).view(-1, *self.shape[1:])
+        product = (self.b @ self.a).to(self.a.dtype).view((-1,) + self.shape[1:])  # noqa: RUF005
         return watched(product, self.a)
 
     def extra_repr(self) -> str:
         """Shape and rank."""
-        return f"{tuple(self.shape)}, rank={self.rank}"
+        return f"{self.shape}, rank={self.rank}"
 
 
 class _Product:
@@ -72,7 +72,21 @@ class _Product:
         self.name = name
 
     def __get__(self, layer: nn.Module | None, kind: type | None = None) -> Any:
-        return self if layer is None else getattr(layer, f"{self.name}_factors")()
+        if layer is None:
+            return getattr(_Scripted, self.name, self)
+        return getattr(layer, f"{self.name}_factors")()
+
+
+class _Scripted:
+    """TorchScript compiles the properties that it finds in a class, and needs their source."""
+
+    @property
+    def weight(self) -> Tensor:
+        return self.weight_factors()  # type: ignore[attr-defined]
+
+    @property
+    def in_proj_weight(self) -> Tensor:
+        return self.in_proj_weight_factors()  # type: ignore[attr-defined]
 
 
 def factor(matrix: Matrix, rank: int) -> WeightFactors:
@@ -128,6 +142,8 @@ def _with_products(base: Any, names: tuple[str, ...]) -> type:
         return _empty, (base, names), layer.__getstate__()
 
     members = {"forward": forward, "__reduce_ex__": reduce, "dense_class": base, "products": names}
+    if base.__module__.startswith("torch.") and base not in CONVOLUTIONS:
+        del members["forward"]  # TorchScript would look for the names of attention's code in this file
     return type(base.__name__, (base,), members | {name: _Product(name) for name in names})
 
 
