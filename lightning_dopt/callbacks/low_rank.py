@@ -28,13 +28,14 @@ from lightning_dopt.lightning import (
     rank_zero_warn,
 )
 from lightning_dopt.lowrank import earlier_layers, factor_rates, in_checkpoints, merged, notes, report
-from lightning_dopt.lowrank.choice import DEFAULT_BLOCKS, Request
-from lightning_dopt.lowrank.convert import Conversion, apply, check_init, conversions, convert_as, prepare
+from lightning_dopt.lowrank.choice import DEFAULT_BLOCKS, Request, choose
+from lightning_dopt.lowrank.convert import Conversion, check, check_init, conversions, convert_as
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
 from lightning_dopt.lowrank.lost_writes import LostWrites
 from lightning_dopt.lowrank.method import Method
 from lightning_dopt.lowrank.ranks import Rank
 from lightning_dopt.lowrank.registry import as_data
+from lightning_dopt.lowrank.start import Start
 from lightning_dopt.lowrank.successors import Successors
 from lightning_dopt.strategies.base import BaseStrategy, log_rows
 from lightning_dopt.strategies.base.whole import WholeModel
@@ -181,7 +182,7 @@ class LowRank(Callback):
 
     def _convert(self, trainer: Trainer, module: LightningModule, stage: str) -> None:
         path = _private.checkpoint_to_load(trainer)
-        if merged.is_merged(module):
+        if was_merged := merged.is_merged(module):
             if stage != "fit" and path is None:
                 return
             if not merged.unmerge(module):
@@ -192,30 +193,33 @@ class LowRank(Callback):
             self._conversions = []
             return
         if before is None:
-            self._convert_dense(trainer, module, stage, path)
+            self._convert_dense(trainer, module, stage, path, was_merged)
         elif not self._has_options(before):
             raise RefusalError(f"LowRank: the module was already converted, with {before}")
         self._conversions = conversions(module)
         if self._merges and not low_rank_checks.has_shards(trainer):
             notes.add_to_save_pretrained(module, conversions, merged.merge_checkpoint)
 
-    def _convert_dense(self, trainer: Trainer, module: LightningModule, stage: str, path: Any) -> None:
+    def _convert_dense(self, trainer: Trainer, module: Any, stage: str, path: Any, was_merged: bool) -> None:
         weights = report.count(module.parameters())
         layouts = low_rank_checks.layouts(module)
         self._successors = Successors(module)
         request = Request(self.method, self.blocks, self.targets, self.rank, self.budget, self.profile)
-        chosen = prepare(module, request, self.init)
+        from_scratch = self.init == "random" and not self.method.keeps_weights
+        start = Start(module, choose(module, request), from_scratch, was_merged)
+        chosen = list(start.chosen.values())
+        check(module, self.method, chosen, self.init, start.recovered)
         if path is not None and trainer.strategy.restore_checkpoint_after_setup:
             # Such a strategy loads the weights too late for them to bring the layers of an earlier release.
             chosen = low_rank_files.conversions_at(path, self._has_options) or chosen
         link = link_of(trainer)
         if link is not None and link.shapes and stage == "fit":
             chosen = earlier_layers.of_run(dict(link.shapes), module, request, chosen)
-        convert = partial(apply, module, request, chosen, self.init)
+        convert = partial(start.convert, request, chosen, self.init)
         approximates = self.init == "svd" and not self.method.keeps_weights and path is None
         lines = []
         if approximates and stage == "fit":
-            lines = low_rank_start.convert_on_data(trainer, chosen, convert, self.calibration_batches)
+            lines = low_rank_start.convert_on_data(trainer, chosen, convert, self.calibration_batches, start.recovered)
         elif approximates:
             report.warn_if_far(convert(), "Trainer.fit adapts the factors to training batches, which loses far less")
         else:
@@ -223,7 +227,7 @@ class LowRank(Callback):
         self._successors.find(module)
         setattr(module, _MARK, self._options())
 
-        line = report.summary(module, weights, conversions(module), self.method, self.init)
+        line = report.summary(module, weights, conversions(module), self.method, self.init, len(start.recovered))
         if self._has_default_method and stage == "fit" and path is None:
             line += "; method='diagonal' learned better than this default in our runs"
         for each in (line, *lines):

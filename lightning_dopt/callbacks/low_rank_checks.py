@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from lightning_dopt.lightning import LightningModule, ModelParallelStrategy, rank_zero_warn
 from lightning_dopt.lowrank.convert import conversions
 from lightning_dopt.lowrank.lost_writes import LostWrites
-from lightning_dopt.lowrank.report import count, factors_of
+from lightning_dopt.lowrank.report import factors_of, layout
 
 _AVERAGES = {"WeightAveraging", "StochasticWeightAveraging"}
 Layout = tuple[tuple[str, int], ...]
@@ -30,7 +30,7 @@ def has_shards(trainer: Any) -> bool:
 def layouts(model: nn.Module) -> dict[str, Layout]:
     """Return the names and sizes of the weights in each list of a model."""
     lists = {path: each for path, each in model.named_modules() if isinstance(each, nn.ModuleList | nn.Sequential)}
-    return {path: tuple((name, count([p])) for name, p in each.named_parameters()) for path, each in lists.items()}
+    return {path: layout(each) for path, each in lists.items()}
 
 
 def renew_averages(trainer: Any, module: LightningModule, before: dict[str, Layout]) -> None:
@@ -50,7 +50,7 @@ def renew_averages(trainer: Any, module: LightningModule, before: dict[str, Layo
             holders += [(type(callback).__name__, copy) for copy in copies]
     dense = {before.get(each["blocks"]) for each in conversions(module) if any(each["layers"].values())}
     for owner, holder in holders:
-        if path := next((path for path, layout in layouts(holder).items() if layout in dense), None):
+        if path := next((path for path, found in layouts(holder).items() if found in dense), None):
             rank_zero_warn(
                 f"LowRank: {owner} has a dense copy of converted layers, {path}; if that is a moving average, make the copy after "
                 "calling lowrank.convert yourself, or in on_fit_start"

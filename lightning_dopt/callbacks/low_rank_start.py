@@ -6,7 +6,7 @@ import copy
 import inspect
 import itertools
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -23,7 +23,7 @@ from lightning_dopt.checkpoints.rng import RandomStream, same_random_numbers
 from lightning_dopt.comm import outside, plain
 from lightning_dopt.files import first_line
 from lightning_dopt.lightning import CombinedLoader, DummyLogger, LightningModule, Trainer, rank_zero_warn
-from lightning_dopt.lowrank import batches, calibration, report
+from lightning_dopt.lowrank import batches, calibration, notes, report
 from lightning_dopt.lowrank.choice import Conversion, ranks_of
 from lightning_dopt.lowrank.matrices import Matrix
 from lightning_dopt.strategies.base.start import share_start
@@ -34,7 +34,11 @@ _STATE_BYTES = 1 << 24
 
 
 def convert_on_data(
-    trainer: Trainer, chosen: Sequence[Conversion], convert: Callable[[], list[float]], count: int
+    trainer: Trainer,
+    chosen: Sequence[Conversion],
+    convert: Callable[[], list[float]],
+    count: int,
+    kept: Collection[str],
 ) -> list[str]:
     """Convert the module of a Trainer to the factors that suit its data, or else by the plain SVD. Collective.
 
@@ -42,7 +46,8 @@ def convert_on_data(
         trainer: Is about to fit.
         chosen: The conversions.
         convert: Makes them by SVD, and returns the errors.
-        count: The batches that each rank reads.
+        count: The batches to which each rank fits the layers. A quarter as many others measure the loss.
+        kept: The layers for which ``convert`` has found the factors of an earlier fit.
 
     Returns:
         The lines for the user.
@@ -54,6 +59,9 @@ def convert_on_data(
     module = trainer.lightning_module
     with _on_device(trainer, Matrix.at(module, next(iter(ranks))).weight) as device:
         trial = _Trial(trainer, device)
+        if not trial.total(torch.tensor(len(ranks.keys() - kept))):
+            convert()
+            return []
         obstacle = trial.read(count)
         if obstacle:
             rank_zero_warn(
@@ -67,17 +75,19 @@ def convert_on_data(
         after = trial.loss()
 
     line = f"LowRank: {len(ranks) - len(missed)} layers are fitted to {trial.count} training batches"
-    if before is not None and after is not None:
-        line += f", on which the loss goes from {before:.4g} to {after:.4g}"
+    if not trial.held_out:
+        line += "; no others are left to measure the loss, which needs a lower calibration_batches"
+    elif before is not None and after is not None:
+        line += f"; on others the loss goes from {before:.4g} to {after:.4g}"
     else:
-        line += f"; their loss is unknown, since {trial.failure or 'the step returns none'}"
+        line += f"; the loss is unknown, since {trial.failure or 'the step returns none'}"
     if missed:
         cause = f", and {trial.failure}" if trial.failure else ""
         rank_zero_warn(
             f"LowRank(init='svd'): {len(missed)} layers got no data{cause}; they approximate their weights alone, which loses "
             f"more, such as {missed[0]}"
         )
-    return [line]
+    return [f"{line} ({notes.OTHER_DATA})"]
 
 
 @contextmanager
@@ -114,13 +124,14 @@ class _Trial:
         self._batches: list[Any] = []
         self._has_others = trainer.world_size > 1 and dist.is_initialized()
         self._optimizers = 1
+        self.held_out: list[Any] = []
         self.count = 0
         self.failure = ""
 
     def read(self, count: int) -> str:
         """Read equally many batches on all ranks. Return the reason if a rank has none. Collective."""
         with same_random_numbers():
-            obstacle = self._obstacle() or self._read(count)
+            obstacle = self._obstacle() or self._read(count + max(1, count // 4))
         shapes = hash(tuple(weight.shape for weight in self._module.parameters() if not obstacle))
         reports = [(obstacle, len(self._batches), shapes)]
         if self._has_others:
@@ -130,8 +141,9 @@ class _Trial:
             return str(next(filter(None, obstacles)))
         if len(set(models)) > 1:
             return "the ranks have different models"
-        del self._batches[min(counts) :]
-        self.count = min(counts) * len(counts)
+        self.held_out = self._batches[count : min(counts)]
+        del self._batches[min(count, *counts) :]
+        self.count = len(self._batches) * len(counts)
         if self._has_others and self._device == self._trainer.strategy.root_device:
             share_start(self._module)  # perhaps only rank 0 has loaded the weights
         return ""
@@ -172,23 +184,23 @@ class _Trial:
         return summed.to(tensor.device)
 
     def loss(self) -> float | None:
-        """Return the mean loss over the batches of all ranks, if the step gives one. Collective."""
-        losses = self.run()
+        """Return the mean loss over the held-out batches of all ranks, if the step gives one. Collective."""
+        losses = self.run(self.held_out)
         # Only the step tells how many optimizers a module with manual optimization unpacks.
         while not (losses or self._module.automatic_optimization) and self._optimizers < 3:
             self._optimizers += 1
-            losses = self.run()
+            losses = self.run(self.held_out)
         if not losses:
             self._optimizers = 1
         summed, count = self.total(torch.tensor([sum(map(float, losses)), len(losses)], dtype=torch.float32)).tolist()
         return summed / count if count else None
 
-    def run(self) -> list[Tensor]:
-        """Run all batches, and return the losses that there are."""
+    def run(self, others: Sequence[Any] = ()) -> list[Tensor]:
+        """Run the batches for the fit, or any others, and return the losses that there are."""
         losses: list[Any] = []
         self.failure = ""
         with self._without_traces(backward=lambda loss, *_, **__: losses.append(loss)):
-            for index, batch in enumerate(self._batches):
+            for index, batch in enumerate(others or self._batches):
                 try:
                     result = self._step(batch, index)
                 except Exception as error:

@@ -11,6 +11,7 @@ from typing import Any
 import yaml
 
 from lightning_dopt.files.terminal import printable
+from lightning_dopt.lowrank.notes import OTHER_DATA
 
 _MARK = "<!-- Written by dopt export. Remove this line, and a later export keeps this file. -->"
 _HUB_NAME = re.compile(r"\w[\w.-]*(/[\w.-]+)?")
@@ -43,6 +44,8 @@ def _text(folder: Path, about: Mapping[str, Any], code: str, step: str) -> str:
         summary += " The LoRA adapter is merged into the weights."
     elif about.get("kind") == "peft":
         summary += " The folder holds an adapter, which needs the base model."
+    if any(each.get("init") == "svd" for each in about.get("low_rank", ())):
+        summary += f" Its pretrained layers were shrunk to a low rank. **{OTHER_DATA.capitalize()}.**"
     parts = [_metadata(about, facts), _MARK, f"# {name}", summary, "## Load it", _usage(folder, name, code)]
     if facts.get("metrics"):
         parts += ["## Losses", _metrics(facts["metrics"])]

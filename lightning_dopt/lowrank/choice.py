@@ -25,6 +25,7 @@ Conversion = dict[str, Any]
 ``blocks`` is the name of the stack. ``layers`` has the rank of each layer by its name there, or 0 if it stays dense at the start
 of a run. ``plain`` lists those that get plain factors instead of the ``method``'s layer. ``runs`` has the first block and the end
 of each run of blocks that the method treats together. Files from before 0.5.0 have the arguments of ``convert`` instead.
+``frozen`` may mark a teacher, and ``init`` a start from pretrained weights.
 """
 DEFAULT_BLOCKS = "model.layers"
 

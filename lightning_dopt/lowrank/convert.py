@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any, Literal
 
@@ -22,7 +22,7 @@ from lightning_dopt.lowrank.ranks import Rank, TargetLayer
 from lightning_dopt.lowrank.registry import from_data
 from lightning_dopt.lowrank.registry import method as named
 
-__all__ = ["Conversion", "apply", "check_init", "conversions", "convert", "convert_as", "prepare"]
+__all__ = ["Conversion", "apply", "check", "check_init", "conversions", "convert", "convert_as"]
 
 
 def convert(
@@ -67,27 +67,34 @@ def convert(
         ValueError: an argument out of range, or a model in which nothing can be converted; the message has the reason.
     """
     request = Request(named(method), blocks, targets, rank, budget, profile)
-    errors = apply(model, request, prepare(model, request, init), init)
+    check_init(request.method, init)
+    chosen = choose(model, request)
+    check(model, request.method, chosen, init)
+    errors = apply(model, request, chosen, init)
     report.warn_if_far(errors, "the callback LowRank fits the factors to training batches, which loses far less")
     return model
 
 
-def prepare(model: nn.Module, request: Request, init: str) -> list[Conversion]:
-    """Choose the conversions for a request, and warn of what they would lose. Nothing is changed."""
-    check_init(request.method, init)
-    chosen = choose(model, request)
+def check(model: nn.Module, method: Method, chosen: list[Conversion], init: str, kept: Collection[str] = ()) -> None:
+    """Warn of what some conversions would lose. The layers that are ``kept`` lose nothing."""
     low = [Matrix.at(model, path) for path, rank in ranks_of(chosen).items() if rank]
     if init == "svd" and any(matrix.weight.is_meta for matrix in low):
         raise RefusalError("convert(init='svd'): the weights are on the meta device; load them first")
     if not low:
-        report.warn_that_nothing_is_saved()
-    if init == "random" and not request.method.keeps_weights:
-        report.warn_if_trained(low)
-    return chosen
+        user_code.warn_on_first_rank(
+            "LowRank: nothing is saved, since no layer between the first and the last would become smaller; lower the rank or "
+            "the budget, or name layers with targets="
+        )
+    dropped = [matrix for matrix in low if matrix.path not in kept]
+    if init == "random" and not method.keeps_weights and report.look_trained(dropped):
+        user_code.warn_on_first_rank(
+            "LowRank: the weights look pretrained, and this conversion discards them; keep them with method='lora', or "
+            "approximate them with method='factored', init='svd'"
+        )
 
 
 def apply(model: nn.Module, request: Request, chosen: list[Conversion], init: str) -> list[float]:
-    """Make the conversions of :func:`prepare`. Return the relative error of each weight that an SVD has replaced."""
+    """Make the chosen conversions. Return the relative error of each weight that an SVD has replaced."""
     _accept_earlier_weights(model, request, chosen)
     return _install(model, request.method, chosen, by_svd=init == "svd" and not request.method.keeps_weights)
 
@@ -152,7 +159,7 @@ def _install(model: nn.Module, method: Method, chosen: Sequence[Conversion], by_
             factors.approximate(weight)
             errors.append(report.relative_error(matrix.weight, weight))
     for each in chosen:
-        _join_blocks(model, method, each)
+        _join_blocks(model, method, each | {"init": "svd"} if by_svd else each)
     notes.add_to_save_pretrained(model, conversions)
     return errors
 
@@ -207,6 +214,8 @@ def _join_blocks(model: nn.Module, method: Method, conversion: Conversion) -> No
     notes.accept_advice(stack)
     if method.equals_matrix:
         _private.before_loading(stack, recovery.load_merged)
+    if conversion.get("frozen"):
+        stack.requires_grad_(False)
 
 
 def _accept_earlier_weights(model: nn.Module, request: Request, chosen: list[Conversion]) -> None:

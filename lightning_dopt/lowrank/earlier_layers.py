@@ -37,7 +37,8 @@ def before_0_6(model: nn.Module, request: Request) -> list[Conversion]:
 def of_run(shapes: Shapes, model: nn.Module, request: Request, chosen: list[Conversion]) -> list[Conversion]:
     """Return the conversions that give a dense model the trained weights of a run: earlier ones, or else the ``chosen``."""
     oldest = before_0_5(model, request, chosen)
-    return that_fit(shapes, chosen, oldest, before_0_6(model, request), request.budget is not None) or chosen
+    trained = [each for each in chosen if not each.get("frozen")]
+    return that_fit(shapes, trained, oldest, before_0_6(model, request), request.budget is not None) or chosen
 
 
 def that_fit(

@@ -68,7 +68,8 @@ def make_dense(model: nn.Module) -> bool:
             has_changed = True
         elif isinstance(module, CrossBlock):
             replace_layer(model, path, module.block)
-        vars(module).pop(RECORD, None)
+        if vars(module).pop(RECORD, {}).get("frozen"):
+            module.requires_grad_(False)
         notes.remove_from(module)
     return has_changed
 

@@ -23,6 +23,7 @@ ADVICE = (
     "weights, train with LowRank(method='diagonal') or LowRank(method='factored', merge=True)"
 )
 """An empty entry of a checkpoint's weights, below a converted stack. A dense model prints it as an unexpected key."""
+OTHER_DATA = "a shrunk model keeps what its training data use, and can be far worse on other kinds of data"
 
 
 def without_advice(state: dict[str, Any]) -> dict[str, Any]:

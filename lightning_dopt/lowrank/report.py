@@ -26,23 +26,11 @@ _SAMPLE = 8
 _SIDE = 512
 
 
-def warn_if_trained(dropped: Sequence[Matrix]) -> None:
-    """Warn if most of a sample of the matrices that are about to be dropped look trained."""
-    readable = [matrix for matrix in dropped if not matrix.weight.is_meta and min(matrix.shape) >= 16]
+def look_trained(matrices: Sequence[Matrix]) -> bool:
+    """Return whether most of a sample of some matrices look trained."""
+    readable = [matrix for matrix in matrices if not matrix.weight.is_meta and min(matrix.shape) >= 16]
     sample = readable[:: max(1, len(readable) // _SAMPLE)]
-    if 2 * sum(leading_share(matrix) > TRAINED for matrix in sample) > len(sample):
-        user_code.warn_on_first_rank(
-            "LowRank: the weights look pretrained, and this conversion discards them; keep them with method='lora', or "
-            "approximate them with method='factored', init='svd'"
-        )
-
-
-def warn_that_nothing_is_saved() -> None:
-    """Warn of a conversion without any low-rank layer."""
-    user_code.warn_on_first_rank(
-        "LowRank: nothing is saved, since no layer between the first and the last would become smaller; lower the rank or "
-        "the budget, or name layers with targets="
-    )
+    return 2 * sum(leading_share(matrix) > TRAINED for matrix in sample) > len(sample)
 
 
 @torch.no_grad()
@@ -85,8 +73,13 @@ def count(weights: Iterable[nn.Parameter]) -> int:
     return sum(weight.numel() for weight in weights if not nn.parameter.is_lazy(weight))
 
 
-def summary(model: nn.Module, before: int, made: Sequence[Conversion], method: Method, init: str) -> str:
-    """Return one line about a conversion of a model that had ``before`` weights."""
+def layout(module: nn.Module) -> tuple[tuple[str, int], ...]:
+    """Return the names and sizes of a module's weights."""
+    return tuple((name, count([weight])) for name, weight in module.named_parameters())
+
+
+def summary(model: nn.Module, before: int, made: Sequence[Conversion], method: Method, init: str, kept: int) -> str:
+    """Return one line about a conversion of a model that had ``before`` weights, and ``kept`` merged layers."""
     layers = sum(rank > 0 for each in made for rank in each["layers"].values())
     plain = sum(len(each["plain"]) for each in made)
     name = type(method).__name__
@@ -94,8 +87,10 @@ def summary(model: nn.Module, before: int, made: Sequence[Conversion], method: M
     if plain and name != "Factored":
         kinds = f"{layers - plain} {name} layers and {plain} with plain factors"
     start = "start from the SVD of their weights" if init == "svd" else "start from scratch"
-    if method.keeps_weights:
+    if method.keeps_weights or 0 < layers <= kept:
         start = "keep their weights"
+    elif kept:
+        start += f", except for {kept} that keep their weights"
     line = f"LowRank: {before:,} weights are now {count(model.parameters()):,}"
     trained = count(weight for weight in model.parameters() if weight.requires_grad)
     if trained < count(model.parameters()):

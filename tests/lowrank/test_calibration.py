@@ -14,6 +14,7 @@ from torchmetrics import CatMetric, SumMetric
 
 from lightning_dopt import lowrank
 from lightning_dopt.callbacks import DifferentialPrivacy, LowRank
+from lightning_dopt.export import export_checkpoint
 from lightning_dopt.lowrank import calibration
 from lightning_dopt.lowrank.matrices import Matrix
 from tests.lowrank.models import Net, Teacher, named, narrow_data, shrinking
@@ -121,9 +122,9 @@ def test_the_plain_svd_warns_of_a_large_error():
 @pytest.mark.parametrize("method", ["factored", "diagonal", "sltrain"])
 def test_a_model_keeps_what_it_knows_and_the_line_says_so(method):
     module = Teacher()
-    said = fit(module, narrow_data(), shrinking(method))
+    said = fit(module, narrow_data(batches=20), shrinking(method))
     assert module.error() < 1e-4
-    before, after = re.search(r"fitted to 8 training batches.* from (\S+) to (\S+)", said).groups()
+    before, after = re.search(r"fitted to 16 training batches.* from (\S+) to (\S+)", said).groups()
     assert max(float(before), float(after)) < 1e-6
 
     plain = Teacher()
@@ -133,19 +134,40 @@ def test_a_model_keeps_what_it_knows_and_the_line_says_so(method):
 
 
 @slow
-def test_the_line_has_the_loss_of_the_converted_model():
+def test_the_line_has_the_loss_of_the_converted_model_on_other_batches():
     module = Teacher()
-    said = fit(module, narrow_data(), LowRank(2, "factored", init="svd"))
-    loss = module.loss(narrow_data().dataset.tensors).item()
-    assert loss > 0.01
-    assert float(said.rpartition(" to ")[2]) == pytest.approx(loss, rel=1e-3)
+    others = narrow_data(slice(2, 4), batches=2)
+    said = fit(
+        module, iter([*narrow_data(slice(2)), *others]), LowRank(2, "factored", init="svd", calibration_batches=8)
+    )
+    loss = module.loss(others.dataset.tensors).item()
+    assert loss > 0.01 > module.loss(narrow_data(slice(2)).dataset.tensors)
+    assert float(re.search(r"from \S+ to (\S+)", said)[1]) == pytest.approx(loss, rel=1e-3)
+    assert "far worse on other kinds of data" in said
+
+
+@slow
+def test_without_other_batches_the_line_has_no_loss():
+    said = fit(Teacher(), narrow_data(), shrinking())
+    assert "fitted to 8 training batches; no others are left" in said
+    assert "goes from" not in said
+
+
+@slow
+@pytest.mark.parametrize("init", ["svd", "random"])
+def test_the_card_says_that_other_data_suffer(init, tmp_path):
+    module = Teacher()
+    fit(module, narrow_data(), LowRank(4, "factored", init=init))
+    module.trainer.save_checkpoint(tmp_path / "last.ckpt")
+    export_checkpoint(tmp_path / "last.ckpt", tmp_path / "out")
+    assert ("other kinds of data" in (tmp_path / "out/README.md").read_text()) == (init == "svd")
 
 
 @slow
 @pytest.mark.parametrize("precision", ["bf16-true", "bf16-mixed", "64-true"])
 def test_precisions(precision):
     module = Teacher()
-    assert "on which the loss goes" in fit(module, narrow_data(), shrinking(), precision=precision)
+    assert "on others the loss goes" in fit(module, narrow_data(batches=20), shrinking(), precision=precision)
     assert module.float().error() < 1e-3
 
 
@@ -174,7 +196,7 @@ class Unprepared(Teacher):
 @pytest.mark.parametrize(("kind", "words"), [(Manual, "the loss goes from"), (Unprepared, "unknown.*AttributeError")])
 def test_steps_that_need_the_running_fit(kind, words):
     module = kind()
-    assert re.search(words, fit(module, narrow_data(), shrinking()))
+    assert re.search(words, fit(module, narrow_data(batches=20), shrinking()))
     assert module.error() < 1e-4
 
 

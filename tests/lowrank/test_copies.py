@@ -1,21 +1,29 @@
-"""A low-rank model is the same model in every file."""
+"""A low-rank model is the same model in every file, in a second fit, in its teacher, and in TorchScript."""
 
+import copy
 import pickle
+import warnings
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
 from lightning.pytorch import callbacks
 from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
+from torch import nn
 from torch.testing import assert_close
 
 import lightning_dopt as dopt
+from lightning_dopt import lowrank
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.checkpoints.tensors import each_once
 from lightning_dopt.export import export_checkpoint
+from lightning_dopt.lowrank import recovery
+from lightning_dopt.lowrank.convert import conversions
+from lightning_dopt.lowrank.start import Start
 from tests.lowrank.models import Mixed, Net, Task, named
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 
@@ -39,6 +47,13 @@ def fit(module, callback=None, *others, strategy="auto", devices=1, path=None, *
     made = trainer(named(strategy), devices, callbacks=given, max_steps=6, **options)
     made.fit(module, regression(8 * devices), ckpt_path=path)
     return module
+
+
+def at_the_start(module, callback=None):
+    """Return the dense form of the module with which a fit begins."""
+    seen = []
+    fit(module, callback, LambdaCallback(on_train_start=lambda *_: seen.append(copy.deepcopy(module))))
+    return lowrank.merge(seen[0])
 
 
 # ---------------------------------------------------------------------- files
@@ -127,6 +142,7 @@ def test_a_folder_that_transformers_saves_during_the_fit_is_ordinary(name):
     module.on_save_checkpoint = lambda _: module.model.save_pretrained("folder")
     fit(module)
     assert_close(type(module.model).from_pretrained("folder").state_dict(), module.model.state_dict())
+    assert_near(at_the_start(Task.load_from_checkpoint("6.ckpt", name=name)).state_dict(), module.state_dict())
 
 
 def edit(path):
@@ -145,6 +161,9 @@ def test_edited_weights_count():
     export_checkpoint("4.ckpt", "out")
     assert_close(pytest.importorskip("safetensors.torch").load_file("out/model.safetensors"), edited)
     assert not Path("out/low_rank.json").exists()
+    with pytest.warns(UserWarning, match="has changed; its factors miss it by"):
+        start = at_the_start(Regressor.load_from_checkpoint("4.ckpt", net=Net))
+    assert_close(start.state_dict(), edited, rtol=0, atol=0.04)
 
 
 @pytest.mark.parametrize("strategy", ["ddp", "slow_link"])
@@ -167,3 +186,152 @@ def test_a_library_goes_back_to_a_file_during_the_fit(method):
     back = LambdaCallback(on_train_end=lambda _, module: module.load_state_dict(torch.load("3.ckpt")["state_dict"]))
     module = fit(Regressor(MixedNet, adam), LowRank(3, method, merge=True), back)
     assert_near(module.state_dict(), torch.load("3.ckpt")["state_dict"])
+
+
+# ---------------------------------------------------------------------- a second fit
+
+
+@pytest.mark.parametrize("init", ["random", "svd"])
+@pytest.mark.parametrize("method", ["diagonal", "factored", "sltrain"])
+def test_a_second_fit_begins_with_the_loaded_weights(method, init):
+    module = fit(Regressor(MixedNet, adam), LowRank(3, method, merge=True))
+    state = torch.load("4.ckpt")["state_dict"]
+    for again in (module, Regressor(MixedNet, seed=5)):
+        again.load_state_dict(state)
+        with warnings.catch_warnings(), mock.patch("lightning_dopt.callbacks.low_rank.rank_zero_info") as info:
+            warnings.filterwarnings("error", "LowRank")
+            assert_near(at_the_start(again, LowRank(3, method, merge=True, init=init)).state_dict(), state)
+        assert "keep their weights" in info.call_args.args[0]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("shape", [(64, 64), (172, 64), (256, 300)])
+def test_factors_are_found_beside_values_of_their_own_size(shape, dtype):
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Linear(*shape, bias=False) for _ in range(3)))
+    (conversion,) = conversions(lowrank.convert(model, "diagonal", targets=["1"], rank=0.25))
+    layer = model[1]
+    layer.approximate(torch.randn(shape).T)
+    weight = layer.weight.detach()
+    layer.reset_parameters()
+    recovery.assign(layer, recovery.recover(weight.to(dtype), conversion, "1"))
+    error = (layer(torch.eye(shape[0])).T - weight).norm() / weight.norm()
+    assert error < max(1e-4, torch.finfo(dtype).eps)
+    for initialize in (nn.init.normal_, nn.init.orthogonal_, nn.init.eye_, nn.init.zeros_, nn.init.ones_):
+        assert recovery.recover(initialize(weight), conversion, "1") is None
+
+
+def test_a_second_fit_in_16_bits_on_ranks():
+    def job(rank):
+        options = {"strategy": "slow_link", "devices": 2, "precision": "bf16-true"}
+        state = fit(Regressor(Net, adam), **options).state_dict()
+        again = Regressor(Net, partial(torch.optim.SGD, lr=0.0))
+        if rank == 0:
+            again.load_state_dict(state)
+        assert_close(fit(again, **options).state_dict(), state, rtol=0, atol=0.02)
+
+    on_ranks(job)
+
+
+def pretrained():
+    net = Net()
+    for weight in net.blocks.parameters():
+        weight.data += 0.1
+    return net
+
+
+def test_a_model_that_was_trained_densely_starts_from_scratch():
+    with pytest.warns(UserWarning, match="discards them"):
+        start = at_the_start(Regressor(pretrained, adam))
+    assert torch.equal(start.get_parameter(WEIGHT), at_the_start(Regressor(Net)).get_parameter(WEIGHT))
+
+
+# ---------------------------------------------------------------------- teachers
+
+
+class WithTeacher(Regressor):
+    def __init__(self, net=Net, share=1.0, is_frozen=True):
+        super().__init__(net, adam)
+        self.teacher = copy.deepcopy(self.net).requires_grad_(not is_frozen)
+        self.share = share
+
+    @torch.no_grad()
+    def on_train_batch_end(self, *_):
+        if self.share:
+            for follower, leader in zip(self.teacher.parameters(), self.net.parameters(), strict=True):
+                follower.lerp_(leader, self.share)
+
+
+def square():
+    """Without the rule for copies, only the first network would keep its first layer, and only the last one its head."""
+    return nn.Sequential(nn.ZeroPad1d(6), *(nn.Linear(16, 16) for _ in range(3)), nn.AvgPool1d(16))
+
+
+@pytest.mark.parametrize("is_frozen", [True, False])
+@pytest.mark.parametrize(("method", "net"), [("diagonal", MixedNet), ("diagonal", square), ("crnet", Net)])
+def test_a_teacher_follows_and_resumes(method, net, is_frozen):
+    for path in (None, "4.ckpt"):
+        module = fit(WithTeacher(net, is_frozen=is_frozen), LowRank(3, method), path=path)
+        assert_close(module.teacher(X), module.net(X))
+        assert {each.requires_grad for each in module.teacher.parameters()} == {not is_frozen}
+
+
+def test_a_teacher_on_ranks():
+    def job(rank):
+        module = fit(WithTeacher(), strategy="compressed_ddp", devices=2)
+        assert_close(module.teacher(X), module.net(X))
+
+    on_ranks(job)
+
+
+def test_a_teacher_that_lags_behind_continues_in_a_second_fit():
+    fit(WithTeacher(share=0.5))
+    module = WithTeacher.load_from_checkpoint("6.ckpt", share=0.5)
+    state = copy.deepcopy(module.state_dict())
+
+    def average(*_):
+        assert_near(lowrank.merge(copy.deepcopy(module)).state_dict(), state)
+        module.on_train_batch_end()
+        mean = (state[WEIGHT] + state[WEIGHT.replace("net", "teacher")]) / 2
+        assert_close(module.teacher.blocks[0].mlp[0].weight, mean, rtol=0, atol=5e-3)
+
+    fit(module, None, LambdaCallback(on_train_start=average))
+
+
+@pytest.mark.parametrize(("net", "init"), [(pretrained, "random"), (Net, "svd")])
+def test_a_pretrained_reference_stays_as_it_is(net, init):
+    module = WithTeacher(net, share=0)
+    before = flat(module.teacher)
+    with pytest.warns(UserWarning, match="dense copy"):
+        fit(module, LowRank(3, "diagonal", init=init))
+    assert torch.equal(flat(module.teacher), before)
+
+
+def test_a_file_with_a_dense_copy_resumes_with_that():
+    """Releases before 0.7.0 have left each frozen copy dense."""
+    with mock.patch.object(Start, "_follow"):
+        earlier = fit(WithTeacher(share=0))
+    module = fit(WithTeacher(share=0), path="4.ckpt")
+    assert torch.equal(flat(module.teacher), flat(earlier.teacher))
+    assert not any(each.requires_grad for each in module.teacher.parameters())
+
+
+# ---------------------------------------------------------------------- TorchScript
+
+SCRIPTED = {
+    "linear": lambda: nn.Sequential(*(nn.Linear(256, 256, bias=bool(k % 2)) for k in range(4))),
+    "convolution": lambda: nn.Sequential(*(nn.Conv1d(16, 16, 3) for _ in range(3))),
+    "attention": lambda: nn.TransformerEncoder(nn.TransformerEncoderLayer(256, 2, 32, batch_first=True), 2),
+}
+
+
+@pytest.mark.parametrize("method", ["diagonal", "factored", "sltrain"])
+@pytest.mark.parametrize("name", SCRIPTED)
+def test_torchscript_takes_a_converted_model(name, method):
+    model = lowrank.convert(SCRIPTED[name](), method, rank=3).eval()
+    names = list(model.state_dict())
+    x = torch.randn(2, 16, 256)
+    for exported in (torch.jit.script(model), torch.jit.trace(model, x, check_trace=False)):
+        exported.save("model.pt")
+        assert_near(torch.jit.load("model.pt")(x), model(x))
+    assert list(model.state_dict()) == names

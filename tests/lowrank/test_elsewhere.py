@@ -48,7 +48,9 @@ def test_the_data_run_on_the_device(ranks, method):
 
 def shrunk(machine):
     module = Teacher()
-    machine.trainer([shrinking()], max_steps=24).fit(module, narrow_data(batches=8 + machine.number))
+    machine.trainer([shrinking(calibration_batches=6)], max_steps=24).fit(
+        module, narrow_data(batches=8 + machine.number)
+    )
     return module.error()
 
 

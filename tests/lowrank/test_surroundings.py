@@ -273,7 +273,7 @@ def test_moving_averages_in_any_order(name, tmp_path):
 @slow
 def test_a_dense_copy_gets_a_warning():
     module = Regressor(Net)
-    module.average = copy.deepcopy(module.net).requires_grad_(False)
+    module.average = Regressor(Net, seed=2).net.requires_grad_(False)
     with pytest.warns(UserWarning, match="dense copy of converted layers, average.blocks"):
         fit(module, LowRank(3))
 

@@ -122,23 +122,25 @@ def test_classifiers_of_text(method: str, capsys) -> None:
 @pytest.mark.parametrize("recipe", ["llm", "classify", "vision"])
 def test_the_recipes_shrink_a_model_on_their_data(recipe: str) -> None:
     if recipe == "llm":
-        module, data = CausalLM("llama", samples=0), TextData("chats.jsonl")
+        module, data = CausalLM("llama", samples=0), TextData("chats.jsonl", batch_size=1)
     elif recipe == "classify":
         save_rows("rows.jsonl", WORDS)
-        module, data = TextClassifier(save_bert()), LabeledTexts("rows.jsonl")
+        module, data = TextClassifier(save_bert()), LabeledTexts("rows.jsonl", batch_size=2)
     else:
         for color in ("red", "blue"):
             for k in range(4):
                 save(Path(f"photos/{color}/{k}.png"), Image.new("RGB", (32 + k, 32), color))
-        module, data = tiny("resnet10t"), PictureFolder()
+        module, data = tiny("resnet10t"), PictureFolder(batch_size=2)
     with (
         mock.patch("lightning_dopt.callbacks.low_rank.rank_zero_info") as info,
         mock.patch("lightning_dopt.callbacks.low_rank_start.rank_zero_warn") as warn,
     ):
-        trainer("auto", 1, max_steps=1, callbacks=[LowRank(2, "factored", init="svd", merge=True)]).fit(module, data)
-    assert "on which the loss goes from" in info.call_args.args[0]
+        callback = LowRank(2, "factored", init="svd", merge=True, calibration_batches=1)
+        trainer("auto", 1, max_steps=1, callbacks=[callback]).fit(module, data)
+    assert "on others the loss goes from" in info.call_args.args[0]
     warn.assert_not_called()
     assert_close(exported(module).state_dict(), module.model.state_dict())
+    assert any("other kinds of data" in card.read_text() for card in Path().glob("*/README.md"))
 
 
 def gpt() -> ByteGPT:
