@@ -27,14 +27,15 @@ from lightning_dopt.lightning import (
     rank_zero_info,
     rank_zero_warn,
 )
-from lightning_dopt.lowrank import earlier_layers, factor_rates, in_checkpoints, merged, report
-from lightning_dopt.lowrank.choice import DEFAULT_BLOCKS, Request
-from lightning_dopt.lowrank.convert import Conversion, apply, check_init, conversions, convert_as, prepare
+from lightning_dopt.lowrank import earlier_layers, factor_rates, in_checkpoints, merged, notes, report
+from lightning_dopt.lowrank.choice import DEFAULT_BLOCKS, Request, choose
+from lightning_dopt.lowrank.convert import Conversion, check, check_init, conversions, convert_as
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
 from lightning_dopt.lowrank.lost_writes import LostWrites
 from lightning_dopt.lowrank.method import Method
 from lightning_dopt.lowrank.ranks import Rank
 from lightning_dopt.lowrank.registry import as_data
+from lightning_dopt.lowrank.start import Start
 from lightning_dopt.lowrank.successors import Successors
 from lightning_dopt.strategies.base import BaseStrategy, log_rows
 from lightning_dopt.strategies.base.whole import WholeModel
@@ -56,7 +57,7 @@ class LowRank(Callback):
         Trainer(callbacks=[LowRank(rank=0.25, method="diagonal")])  # from scratch
 
     Works for fit, validate, test and predict, with resumed runs, and with every strategy that trains whole models. A
-    module is converted only once. Checkpoints are ordinary ones, with the weights of the converted module; ``load`` loads
+    module is converted only once. Without ``merge``, checkpoints have the weights of the converted module; ``load`` loads
     them without a Trainer. With CR-Net the smallest and the largest ``|c(beta)|`` are logged as ``lowrank/min_beta`` and
     ``lowrank/max_beta``. With ReLoRA this callback does the restarts, and with Grass it selects the rows.
 
@@ -73,7 +74,7 @@ class LowRank(Callback):
             groups of their own, after all others.
         calibration_batches: The training batches of each rank on which ``init="svd"`` looks at the layers' outputs. With 0 it
             approximates the weights alone, which loses much more.
-        merge: Whether the module has ordinary dense layers again after a fit, so that it can be saved and loaded without this
+        merge: Whether checkpoints have dense weights, and the module dense layers after a fit, so that both load without this
             package. A further fit continues with the factors. ``None`` means yes for ``"diagonal"``, and no for other methods.
 
     Raises:
@@ -174,14 +175,14 @@ class LowRank(Callback):
                 _prepare_for_shards(pl_module)
 
         undo = patch(pl_module, configure_model=configure_model)
-        low_rank_files.adapt(trainer, _conversions_of)
+        low_rank_files.adapt(trainer, self)
         if stage == "fit":
             strategy = trainer.strategy
             patch(strategy, setup_optimizers=partial(self._setup_optimizers, strategy.setup_optimizers))
 
     def _convert(self, trainer: Trainer, module: LightningModule, stage: str) -> None:
         path = _private.checkpoint_to_load(trainer)
-        if merged.is_merged(module):
+        if was_merged := merged.is_merged(module):
             if stage != "fit" and path is None:
                 return
             if not merged.unmerge(module):
@@ -192,28 +193,33 @@ class LowRank(Callback):
             self._conversions = []
             return
         if before is None:
-            self._convert_dense(trainer, module, stage, path)
+            self._convert_dense(trainer, module, stage, path, was_merged)
         elif not self._has_options(before):
             raise RefusalError(f"LowRank: the module was already converted, with {before}")
         self._conversions = conversions(module)
+        if self._merges and not low_rank_checks.has_shards(trainer):
+            notes.add_to_save_pretrained(module, conversions, merged.merge_checkpoint)
 
-    def _convert_dense(self, trainer: Trainer, module: LightningModule, stage: str, path: Any) -> None:
+    def _convert_dense(self, trainer: Trainer, module: Any, stage: str, path: Any, was_merged: bool) -> None:
         weights = report.count(module.parameters())
         layouts = low_rank_checks.layouts(module)
         self._successors = Successors(module)
         request = Request(self.method, self.blocks, self.targets, self.rank, self.budget, self.profile)
-        chosen = prepare(module, request, self.init)
+        from_scratch = self.init == "random" and not self.method.keeps_weights
+        start = Start(module, choose(module, request), from_scratch, was_merged)
+        chosen = list(start.chosen.values())
+        check(module, self.method, chosen, self.init, start.recovered)
         if path is not None and trainer.strategy.restore_checkpoint_after_setup:
             # Such a strategy loads the weights too late for them to bring the layers of an earlier release.
             chosen = low_rank_files.conversions_at(path, self._has_options) or chosen
         link = link_of(trainer)
         if link is not None and link.shapes and stage == "fit":
             chosen = earlier_layers.of_run(dict(link.shapes), module, request, chosen)
-        convert = partial(apply, module, request, chosen, self.init)
+        convert = partial(start.convert, request, chosen, self.init)
         approximates = self.init == "svd" and not self.method.keeps_weights and path is None
         lines = []
         if approximates and stage == "fit":
-            lines = low_rank_start.convert_on_data(trainer, chosen, convert, self.calibration_batches)
+            lines = low_rank_start.convert_on_data(trainer, chosen, convert, self.calibration_batches, start.recovered)
         elif approximates:
             report.warn_if_far(convert(), "Trainer.fit adapts the factors to training batches, which loses far less")
         else:
@@ -221,7 +227,7 @@ class LowRank(Callback):
         self._successors.find(module)
         setattr(module, _MARK, self._options())
 
-        line = report.summary(module, weights, conversions(module), self.method, self.init)
+        line = report.summary(module, weights, conversions(module), self.method, self.init, len(start.recovered))
         if self._has_default_method and stage == "fit" and path is None:
             line += "; method='diagonal' learned better than this default in our runs"
         for each in (line, *lines):
@@ -272,8 +278,6 @@ class LowRank(Callback):
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Merge the factors. A process that waits for its workers does so itself, once it has their factors."""
         LostWrites.active = None
-        if self._merges and not low_rank_checks.has_shards(trainer):
-            low_rank_files.merge_kept(trainer)
         if not _private.is_started_by_fork_or_spawn(trainer):
             self._merge(trainer, pl_module)
 
@@ -388,7 +392,8 @@ class LowRank(Callback):
         if _fits_without_callback(module):
             for name in {each["method"]["name"] for each in saved} & {"ReLoRA", "Grass"}:
                 raise RefusalError(f"the checkpoint was trained with {name}; add the callback LowRank to continue it")
-        merged.unmerge_checkpoint(checkpoint)
+        if not merged.unmerge_checkpoint(checkpoint):
+            return
         if saved:
             merged.forget(module)
         convert_as(module, saved)
@@ -450,12 +455,9 @@ def _prepare_for_shards(module: nn.Module) -> None:
             layer.prepare_for_shards()
 
 
-def _conversions_of(trainer: Any) -> list[Conversion]:
-    return next((each._conversions for each in trainer.callbacks if isinstance(each, LowRank)), [])
-
-
 def _conversions_of_worker(trainer: Any) -> tuple[list[Conversion], Any]:
-    return _conversions_of(trainer), getattr(trainer.lightning_module, _MARK, None)
+    saved = next((each._conversions for each in trainer.callbacks if isinstance(each, LowRank)), [])
+    return saved, getattr(trainer.lightning_module, _MARK, None)
 
 
 def _convert_parent(trainer: Any, of_worker: tuple[list[Conversion], Any]) -> None:
@@ -468,10 +470,10 @@ def _convert_parent(trainer: Any, of_worker: tuple[list[Conversion], Any]) -> No
     merged.forget(module)
     convert_as(module, saved)
     setattr(module, _MARK, options)
-    low_rank_files.adapt(trainer, _conversions_of)
     for callback in trainer.callbacks:
         if isinstance(callback, LowRank):
             callback._conversions = saved
+            low_rank_files.adapt(trainer, callback)
             _after_next_load(module, partial(callback._merge, trainer, module))
 
 

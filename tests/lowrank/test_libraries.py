@@ -15,7 +15,7 @@ from torch.testing import assert_close
 from lightning_dopt import lowrank
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.export import export_checkpoint
-from tests.lowrank.models import Block, Net, named
+from tests.lowrank.models import Mixed, Net, named
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 from tests.support.versions import SHARDS
 
@@ -217,16 +217,6 @@ def test_the_line_names_the_better_method_unless_one_was_given(arguments, is_adv
 # ---------------------------------------------------------------------- an optimizer that exists already
 
 
-class Mixed(Block):
-    def __init__(self, hidden):
-        super().__init__(hidden)
-        self.attention = nn.MultiheadAttention(16, 2)
-        self.convolution = nn.Conv1d(16, 16, 1)
-
-    def forward(self, x):
-        return super().forward(x + self.attention(x, x, x)[0] + self.convolution(x.T).T)
-
-
 def optimizer_of(module):
     groups = [{"params": module.net.blocks.parameters(), "lr": 0.01}, {"params": module.net.head.parameters()}]
     optimizer = adam(groups)
@@ -267,18 +257,9 @@ class LeavesAFolder:
         return os.makedirs, ("unpickled", 0o777, True)
 
 
-def test_a_merge_unpickles_only_what_its_own_trainer_has_saved():
-    def train(**options):
-        module = Regressor(Net, adam)
-        module.on_save_checkpoint = lambda checkpoint: checkpoint.update(custom=LeavesAFolder())
-        saver = ModelCheckpoint("run", "best", monitor="step", mode="min", every_n_train_steps=2)
-        fit(module, LowRank(3, "diagonal"), saver, **options)
-
-    train()
-    os.rmdir("unpickled")
-    checkpoint = torch.load("run/best.ckpt", weights_only=True)
-    torch.save(checkpoint, "resumed.ckpt")
-    torch.save(checkpoint | {"custom": LeavesAFolder()}, "run/best.ckpt")
-    with pytest.warns(UserWarning, match="best.ckpt cannot get dense weights"):
-        train(path="resumed.ckpt", steps=8)
+def test_a_merge_unpickles_nothing():
+    module = Regressor(Net, adam)
+    module.on_save_checkpoint = lambda checkpoint: checkpoint.update(custom=LeavesAFolder())
+    fit(module, LowRank(3, "diagonal"), ModelCheckpoint("run", "best", every_n_train_steps=2))
+    assert os.path.exists("run/best.ckpt")
     assert not os.path.exists("unpickled")
