@@ -16,6 +16,7 @@ from lightning_dopt._utils.part import Part, as_part
 from lightning_dopt._utils.random import key
 from lightning_dopt.combine import Combine, Mixing
 from lightning_dopt.compress import Identity, Sign
+from lightning_dopt.compress.adaptive import Adaptive
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.corrections.base import Correction
@@ -174,7 +175,7 @@ class Plan(Part):
             as they are on one rank, on parts of a replica, and where ranks may come, go or be left out.
         scale_tables: Whether gossip and ``slow_link`` scale Adam's options for embedding tables with the number of replicas,
             see :mod:`lightning_dopt.engine.table_steps`. Other plans never do, nor does a run that began without it.
-        outer_step: Whether each replica of gossip applies the outer step of ``slow_link`` to its own progress, in every fourth
+        outer_step: Whether each replica applies the outer step of ``slow_link`` to its own progress, in every fourth
             step. That sends nothing, and needs 8 bytes for each weight outside of embedding tables.
 
     Raises:
@@ -228,6 +229,7 @@ class Plan(Part):
         checks.check_last_round(self)
         self.fit_link = check_flag("Plan", "fit_link", fit_link)
         checks.check_fit_link(self)
+        checks.check_adaptive(self)
         self.scale_tables = check_flag("Plan", "scale_tables", scale_tables)
         checks.check_pooled(self)
         if self.has_one_sender and (self.within == 1 or not all(s.topology.one_sender for s in self.syncs[1:])):
@@ -263,6 +265,11 @@ class Plan(Part):
     def pools(self) -> bool:
         """Whether its rounds send gradients in place of changes; see :class:`~lightning_dopt.outer.Pooled`."""
         return any(isinstance(sync.outer, Pooled) for sync in self.syncs)
+
+    @property
+    def fits_codec(self) -> bool:
+        """Whether its codec follows the measured link; see :class:`~lightning_dopt.compress.Adaptive`."""
+        return any(isinstance(as_compressor(sync.codec)[0], Adaptive) for sync in self.syncs)
 
     @property
     def is_for_slow_links(self) -> bool:

@@ -24,7 +24,7 @@ FIRST = {
     "pooled": "behind a slow link, if each machine has classes of its own",
     "planned": "measures links and steps, and chooses the method",
     "diloco": "DiLoCo as published: many local steps, then an outer step",
-    "compressed_ddp": "DDP with compressed gradients, for a network that is nearly fast enough",
+    "adaptive_ddp": "DDP with gradients that are compressed as much as the link demands",
     "efficient_adam": "one bit per parameter in every step; replicas stay equal",
     "fast_gossip": "each rank averages with one neighbor at a time, in eight bits",
     "sharded": "for a model that does not fit on one device; behind slow links qsdp or pipeline",

@@ -1,4 +1,4 @@
-"""Seven ways to train on machines with different data, on simulated ranks. It takes about half an hour on one core.
+"""Ways to train on machines with different data, on simulated ranks. It takes about half an hour on one core.
 
 Each method searches its learning rates on seed 0, and runs three further seeds with them. An interrupted call continues.
 """
@@ -21,18 +21,21 @@ from benchmarks import tables
 from benchmarks.second_machine.jobs import JOBS, Batch, Job, small_digits
 from benchmarks.second_machine.runs import CLIP, model_of
 from benchmarks.support import whole_runs
-from lightning_dopt import Plan, Simulation, plans
+from lightning_dopt import Int4, Link, Plan, Simulation, plans
+from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.engine.simulate import Replica
 
 RESULTS = tables.RESULTS / "different_data.json"
 SEEDS = (1, 2, 3)
 DDP, MUON, ALONE, FEDADAM = "DDP", "DDP with Muon", "one machine, own data", "FedAdam"
+ADAPTIVE = "`adaptive_ddp`"
 PLANS: dict[str, Callable[..., Plan]] = {
     "FedAvg": plans.fedavg,
     FEDADAM: plans.fedadam,
     "`slow_link`": lambda steps: plans.slow_link(steps, fragments=4, overlap=steps // 4),
     "`pooled`": lambda steps: plans.pooled(steps, fragments=4, overlap=steps // 4),
     "`pooled`, `bits=1`": lambda steps: plans.pooled(steps, fragments=4, overlap=steps // 4, bits=1),
+    ADAPTIVE: lambda steps: plans.adaptive_ddp(),
 }
 METHODS = (DDP, MUON, ALONE, *PLANS)
 
@@ -83,6 +86,12 @@ def _optimizer(job: Job, method: str, weights: list[torch.Tensor], rate: float) 
     return Muon(weights, rate, weight_decay=job.weight_decay, adjust_lr_fn="match_rms_adamw")
 
 
+def _slowest_link(case: Case, model: nn.Module) -> Link:
+    """Return the link that rounds in four bits fill, if a step takes a second."""
+    nbytes = sum(Int4().payload_bytes(weight.shape) for weight in model.parameters())
+    return Link(8e-6 * all_reduce_bytes(nbytes, case.machines) / case.round_steps)
+
+
 def train(case: Case, method: str, rates: tuple[float, ...], seed: int) -> dict[str, float]:
     """Return the loss on the validation data of all machines, and the accuracy of a classifier."""
     job = case.job
@@ -99,11 +108,20 @@ def train(case: Case, method: str, rates: tuple[float, ...], seed: int) -> dict[
         for group in run.optimizers[rank].param_groups:
             group["lr"] = rates[0] * job.factor(step - 1)
         job.training_loss(lambda x: torch.func.functional_call(model, replica, x), samples[rank][step - 1]).backward()
-        nn.utils.clip_grad_norm_(replica.values(), CLIP, foreach=True)
+        if method != ADAPTIVE:
+            nn.utils.clip_grad_norm_(replica.values(), CLIP, foreach=True)
 
-    run = Simulation(
-        plan, len(samples), lambda _: weights, backward, lambda own: _optimizer(job, method, own, rates[0])
-    )
+    def optimizer(own: list[torch.Tensor]) -> torch.optim.Optimizer:
+        def clip_mean(*_: object) -> None:
+            nn.utils.clip_grad_norm_(own, CLIP, foreach=True)
+
+        made = _optimizer(job, method, own, rates[0])
+        if method == ADAPTIVE:
+            made.register_step_pre_hook(clip_mean)
+        return made
+
+    link = _slowest_link(case, model) if method == ADAPTIVE else None
+    run = Simulation(plan, len(samples), lambda _: weights, backward, optimizer, link=link, step_seconds=1.0)
     run.run(job.steps).finish()
     for name, weight in weights.items():
         weight.data = run.stacked(name).mean(0)

@@ -10,7 +10,8 @@ from benchmarks.same_loss.clock import link_of, step_time
 from benchmarks.same_loss.jobs import MACHINES, Job, shapes_of
 from benchmarks.same_loss.runs import Setting
 from lightning_dopt import plans
-from lightning_dopt.engine.forecast import forecast
+from lightning_dopt.compress.base import Compressor
+from lightning_dopt.engine.forecast import Shapes, forecast
 from lightning_dopt.sync.ladder import RUNGS, Rung
 from lightning_dopt.sync.short_rounds import SHORT
 
@@ -21,7 +22,10 @@ TITLES = {
     "powersgd": "PowerSGD hook",
     "slow_link": '`"slow_link"`',
     "usual_rounds": '`"slow_link"` without rounds of 4',
+    "fast_gossip": '`"fast_gossip"`',
+    "quarters": '`"fast_gossip"` with `sync_every=4`',
     "gossip": '`"gossip"`',
+    "adaptive": '`"adaptive_ddp"`',
     "int8": "gradients in 8 bits",
     "int4": "gradients in 4 bits",
     "outer": "fp16 hook with our outer step",
@@ -71,10 +75,25 @@ def options(job: Job, link: float) -> dict[str, list[Option]]:
         "slow_link": [_slow_link(usual if job.mostly_tables else rung)],
         "usual_rounds": [_slow_link(usual)],
         "gossip": [Option(Setting("gossip", plans.gossip(order="awc")))],
-        "int8": [Option(Setting("int8", plans.compressed_ddp(dopt.Int8()), has_lr_of_ddp=True))],
-        "int4": [Option(Setting("int4", plans.compressed_ddp(dopt.Int4()), has_lr_of_ddp=True))],
+        "fast_gossip": [Option(Setting("fast_gossip", plans.fast_gossip(order="awc")))],
+        "quarters": [Option(Setting("fast_gossip in quarters", plans.fast_gossip(order="awc", sync_every=4)))],
+        "adaptive": [_compressed(adaptive_codec(shapes, link))],
+        "int8": [_compressed(dopt.Int8())],
+        "int4": [_compressed(dopt.Int4())],
         "outer": [Option(Setting("outer step of slow_link", outer, is_linear=True), in_fp16=True, sends_as=DDP)],
     }
+
+
+def adaptive_codec(shapes: Shapes, link: float) -> Compressor:
+    """Return the rung that the forecast of ``adaptive_ddp`` settles on."""
+    codec = forecast(plans.adaptive_ddp(), MACHINES, shapes, 8, link_of(shapes, link), 1.0).codec
+    assert codec is not None
+    return codec
+
+
+def _compressed(codec: Compressor) -> Option:
+    name = f"rank {codec.rank} in 4 bits" if isinstance(codec, dopt.LowRank) else type(codec).__name__.lower()
+    return Option(Setting(name, plans.compressed_ddp(codec), has_lr_of_ddp=True))
 
 
 def _powersgd(rank: int) -> Option:

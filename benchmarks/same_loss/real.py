@@ -23,7 +23,7 @@ import lightning_dopt as dopt
 from benchmarks import tables
 from benchmarks.same_loss.clock import link_of, step_time
 from benchmarks.same_loss.jobs import MACHINES
-from benchmarks.same_loss.methods import DDP
+from benchmarks.same_loss.methods import DDP, adaptive_codec
 from benchmarks.strategies.replica import node
 from benchmarks.support import ranks
 from lightning_dopt import plans
@@ -32,8 +32,8 @@ from lightning_dopt.sync.short_rounds import SHORT
 
 MODULE = "benchmarks.same_loss.real"
 SHAPES = {str(layer): (node.WIDTH, node.WIDTH) for layer in range(node.LAYERS)}
-UNTIMED, TIMED = 4, 8
-"""Passes."""
+UNTIMED, TIMED, SETTLING = 4, 8, 36
+"""Passes. The last replaces the first for a method that chooses its codec."""
 
 
 @dataclass(frozen=True)
@@ -65,6 +65,12 @@ CELLS = (
     Cell("PowerSGD hook, rank 4 in float32", 4, plans.powersgd(4), "powersgd_hook"),
     Cell("gradients in 8 bits", 4, plans.compressed_ddp(dopt.Int8())),
     Cell("gradients in 4 bits", 4, plans.compressed_ddp(dopt.Int4())),
+    Cell('`"fast_gossip"`', 4, plans.fast_gossip(order="awc"), "fast_gossip"),
+    Cell("PowerSGD hook, rank 4 in float32", 16, plans.powersgd(4), "powersgd_hook"),
+    *(
+        Cell('`"adaptive_ddp"`', link, plans.compressed_ddp(adaptive_codec(SHAPES, link)), "adaptive_ddp")
+        for link in (1, 4, 16, 64)
+    ),
 )
 
 
@@ -74,19 +80,20 @@ def _fit(number: int, folder: Path) -> None:
     os.environ.update(MASTER_PORT=str(port), LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", GLOO_SOCKET_IFNAME="eth0")
     torch.manual_seed(0)
     network = node.Network(cell.name)
+    untimed = SETTLING if cell.name == "adaptive_ddp" else UNTIMED
     trainer = L.Trainer(
         accelerator="cpu",
         devices=1,
         num_nodes=MACHINES,
         strategy=node._strategy(cell.name) if cell.name else dopt.ReplicaStrategy(plan=cell.plan),
         accumulate_grad_batches=cell.accumulated,
-        max_steps=(UNTIMED + TIMED) // cell.accumulated + 1,
+        max_steps=(untimed + TIMED) // cell.accumulated + 1,
         barebones=True,
     )
     samples: Any = torch.randn(1024, node.WIDTH)
     trainer.fit(network, torch.utils.data.DataLoader(samples, 2))
     if trainer.is_global_zero:
-        seconds = network.marks[UNTIMED + TIMED][0] - network.marks[UNTIMED][0]
+        seconds = network.marks[untimed + TIMED][0] - network.marks[untimed][0]
         (folder / str(number)).write_text(str(cell.accumulated * seconds / TIMED / node.STEP_SECONDS))
 
 

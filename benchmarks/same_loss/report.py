@@ -17,7 +17,7 @@ from benchmarks.support.published import SIMULATED, THREE_SEEDS
 
 COMMAND = "python -m benchmarks.same_loss"
 DRAWN_LINK = 4
-_COLORS = {"ddp": "0.65", "fp16": "0.4", "powersgd": "0.0", "gossip": "C2", "int8": "C1", "slow_link": "C0"}
+_COLORS = {"ddp": "0.65", "fp16": "0.4", "powersgd": "0.0", "fast_gossip": "C2", "adaptive": "C1", "slow_link": "C0"}
 
 
 @dataclass(frozen=True)

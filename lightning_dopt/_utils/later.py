@@ -107,13 +107,13 @@ def flush() -> None:
     advance()
 
 
-def copying(numbers: Tensor) -> Callable[[], list[int]]:
-    """Start to copy a vector of integers to the host. Return a function that waits for the copy and returns them."""
+def copying(numbers: Tensor) -> Callable[[], list[Any]]:
+    """Start to copy a vector to the host. Return a function that waits for the copy and returns its numbers."""
     if numbers.is_meta:  # in a forecast, without values
         return list
     host, wait = to_host(numbers)
 
-    def copied() -> list[int]:
+    def copied() -> list[Any]:
         wait()
         return host.tolist()
 

@@ -151,8 +151,8 @@ def comparison(asked: Request) -> str:
         lines += ["", f"only bytes between machines count; the {devices} ranks of a machine share the given bandwidth"]
     if wants_needs(asked.given):
         lines += needs(mine, model.shapes, asked.given)
-    if mine.rung is not None:
-        lines += ["", f"{asked.name} ends with {mine.rung}"]
+    if fitted := mine.rung or mine.codec:
+        lines += ["", f"{asked.name} ends with {fitted}"]
     has_formula = not model.buffers and lr is None and devices == 1
     formula = closed_form(asked.plan, n, model.shapes, link, seconds) if has_formula else None
     if formula is not None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 _POLL = 0.002
 """Seconds between two questions to an accelerator."""
+_LEAST_OCCUPIED = 0.01
+"""The share of an operation's time that always counts as bandwidth."""
 
 
 class Travel:
@@ -24,11 +26,13 @@ class Travel:
         self.labels = labels
         self.modelled = 0.0
         """Seconds on a virtual clock since the last :meth:`take`."""
+        self.has_begun: Callable[[], Callable[[], bool] | None] = lambda: None
+        """Called at each launch. Its result tells when the operation begins, if the host is ahead of its device."""
         self._trips: list[_Trip] = []
 
     def watch(self, works: Sequence[Any], on_host: bool) -> list[Any]:
         """Time the parts of an operation of ``torch.distributed``, and return what to wait for in their place."""
-        trip = _Trip(works, on_host)
+        trip = _Trip(works, on_host, self.has_begun())
         self._trips.append(trip)
         if on_host:
             return [trip] * len(works)
@@ -41,6 +45,18 @@ class Travel:
         self._trips = []
         return seconds
 
+    def take_occupied(self, latency: float) -> float:
+        """Like :meth:`take`, but without the latency of each operation, and counting once the time in which several travel."""
+        seconds = 0.0
+        free_at = 0.0
+        for trip in self._trips:
+            whole = trip.end()
+            ends_at = trip.began + max(whole - latency, _LEAST_OCCUPIED * whole)
+            seconds += max(0.0, ends_at - max(trip.began, free_at))
+            free_at = max(free_at, ends_at)
+        self._trips = []
+        return seconds
+
 
 class _Trip:
     """A thread that notes when an operation is complete.
@@ -48,8 +64,9 @@ class _Trip:
     gloo completes ``send`` and ``recv`` only in ``wait``, which may be called once. NCCL's ``wait`` does not block the host.
     """
 
-    def __init__(self, works: Sequence[Any], on_host: bool) -> None:
-        self._began = time.perf_counter()
+    def __init__(self, works: Sequence[Any], on_host: bool, has_begun: Callable[[], bool] | None) -> None:
+        self._has_begun = None if on_host else has_begun
+        self.began = time.perf_counter()
         self._seconds: float | None = None
         self._error: Exception | None = None
         self._ended = threading.Event()
@@ -58,6 +75,8 @@ class _Trip:
 
     def _watch(self, works: Sequence[Any], on_host: bool) -> None:
         try:
+            while self._has_begun is not None and not (self._has_begun() or self._ended.wait(_POLL)):
+                self.began = time.perf_counter()
             for work in works:
                 if on_host:
                     work.wait()
@@ -65,7 +84,7 @@ class _Trip:
                     pass
         except Exception as error:  # wait() raises it in the thread that trains
             self._error = error
-        self._seconds = time.perf_counter() - self._began
+        self._seconds = time.perf_counter() - self.began
 
     def wait(self) -> None:
         """Wait until the operation is complete, and raise its error."""
@@ -77,5 +96,5 @@ class _Trip:
         """Stop watching, and return the seconds that the operation took."""
         self._ended.set()
         if self._seconds is None:
-            return time.perf_counter() - self._began
+            return time.perf_counter() - self.began
         return self._seconds

@@ -1,6 +1,7 @@
 """Compress messages: compressors, error memories around them, and a registry of both by name."""
 
 from lightning_dopt.compress._wire import FlatCompressor, as_bytes, section
+from lightning_dopt.compress.adaptive import Adaptive
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.budget import Budget, ByteBudget, KeepEnergy, LGreCo
 from lightning_dopt.compress.compose import Compose
@@ -54,6 +55,7 @@ __all__ = [
     "FP16",
     "GMF",
     "QSGD",
+    "Adaptive",
     "Averaged",
     "BlockTopK",
     "Budget",

@@ -80,6 +80,8 @@ class Compressor(Codec):
 
     sums_per_message: int = 1
     """Number of consecutive sums over the ranks that :meth:`rounds` takes."""
+    rounds_sums: bool = False
+    """Whether these sums travel in four bits, which leaves the rank's rounded part in the vector that was yielded."""
     private: bool = False
     """Whether ranks must draw independently (see above)."""
     layerwise: bool = False

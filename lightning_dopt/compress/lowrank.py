@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Literal
 
 import torch
 from torch import Tensor
@@ -13,7 +14,9 @@ from lightning_dopt.compress._householder import orthonormal_each
 from lightning_dopt.compress._thin import add_products, times, transposed_times
 from lightning_dopt.compress._wire import as_bytes, check_length, section
 from lightning_dopt.compress.base import Compressor, ManyRounds, Room, Rounds, Shape, join, numel, split
-from lightning_dopt.flat.slots import copy_each
+from lightning_dopt.compress.rounded_sum import ROW_BYTES, blocks_of, join_stacks, split_stacks
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.flat.slots import add_each, copy_each
 
 _EXTRA, _ITERATIONS = 8, 4  # additional columns, and iterations, to measure the error of a rank
 
@@ -41,6 +44,8 @@ class LowRank(Compressor):
         unit: in sums, let receivers get ``P Q^T`` with columns of ``Q`` of length 1: orthonormal up to the angles between them
             (Dion). ``own`` stays the projection.
         transpose: in sums, factor ``M^T`` if ``a < b``, so that the orthonormal factor is the longer one. The bytes are the same.
+        bits: with 4, all sums travel in four bits, and error feedback also keeps their rounding errors. That needs a mean of
+            gradients over all ranks, as in ``compressed_ddp``.
 
     Raises:
         ValueError: ``rank`` below 1 or ``min_ratio`` not positive.
@@ -49,12 +54,29 @@ class LowRank(Compressor):
     linear = True
     sums_per_message = 2
     layerwise = True
+    bits = 32
 
-    def __init__(self, rank: int, min_ratio: float = 2.0, unit: bool = False, *, transpose: bool = False) -> None:
+    def __init__(
+        self,
+        rank: int,
+        min_ratio: float = 2.0,
+        unit: bool = False,
+        *,
+        transpose: bool = False,
+        bits: Literal[4, 32] = 32,
+    ) -> None:
         self.rank = check_int("LowRank", "rank", rank, 1)
         self.min_ratio = check_float("LowRank", "min_ratio", min_ratio, 0.0, open_low=True)
         self.unit = check_flag("LowRank", "unit", unit)
         self.transpose = check_flag("LowRank", "transpose", transpose)
+        if bits not in (4, 32) or (bits == 4 and unit):
+            raise RefusalError(f"LowRank(bits={bits!r}): must be 32, or 4 without unit=True")
+        self.bits = bits
+
+    @property
+    def rounds_sums(self) -> bool:  # type: ignore[override]
+        """See :class:`Compressor`."""
+        return self.bits == 4
 
     def __getattr__(self, name: str) -> object:
         # A Trainer does not check its callbacks, and only fails to find their hooks.
@@ -73,8 +95,11 @@ class LowRank(Compressor):
         return (a, b, r) if (a + b) * r * self.min_ratio < a * b else None
 
     def payload_bytes(self, shape: Shape) -> int:
-        """``4 r (a + b)``, or ``4 d`` for tensors that are sent whole."""
+        """``4 r (a + b)``, or ``4 d`` for tensors that are sent whole; with ``bits=4``, 34 bytes for each 64 values."""
         matrix = self.factors(shape)
+        if self.rounds_sums:
+            counts = [matrix[2] * side for side in matrix[:2]] if matrix else [numel(shape)]
+            return ROW_BYTES * sum(map(blocks_of, counts))
         return 4 * matrix[2] * (matrix[0] + matrix[1]) if matrix else 4 * numel(shape)
 
     def contraction(self, shape: Shape) -> float:
@@ -94,6 +119,8 @@ class LowRank(Compressor):
         Both are scaled by the square root of the largest element (``P`` is orthonormal up to that factor), which avoids overflow
         for any finite matrix.
         """
+        if self.rounds_sums:
+            raise only_for_sums(self)
         flat = x.detach().to(torch.float32).contiguous()  # products round differently in another layout
         matrix = self.factors(x.shape)
         if matrix is None:
@@ -188,6 +215,10 @@ class LowRank(Compressor):
         groups = _groups(codecs, xs, states, torch.Generator().manual_seed(seed))
         factored = {i for group in groups for i in group.members}
         whole = [i for i in range(len(xs)) if i not in factored]
+        if any(codec.rounds_sums for codec in codecs):
+            if room is None or room.factor != -1.0:
+                raise only_for_sums(codecs[0])
+            return (yield from _rounded_rounds(groups, whole, states, size, room))
         if room is None:
             room = Room(_empty_like(xs), _empty_like(xs))
 
@@ -213,6 +244,50 @@ class LowRank(Compressor):
             for i, q in zip(group.members, group.q.unbind(), strict=True):
                 states[i]["q"] = q
         return list(room.owns), list(room.means)
+
+
+def only_for_sums(codec: object) -> RefusalError:
+    """Return the error for any other use of ``LowRank(bits=4)``."""
+    return RefusalError(
+        f"{codec!r}: bits=4 needs CompressedDDPStrategy(LowRank(...)), with all ranks in each step; elsewhere use Factors"
+    )
+
+
+def _rounded_rounds(
+    groups: Sequence[_Group], whole: Sequence[int], states: Sequence[dict[str, Tensor]], size: int, room: Room
+) -> ManyRounds:
+    """PowerSGD with rounded sums, on the residuals of error feedback.
+
+    Rounding ``P`` only turns the subspace. What it takes from ``Q`` and from whole tensors stays in the residuals. Factors travel
+    column by column, since their columns differ in size.
+    """
+    if groups:
+        for group, q in zip(groups, orthonormal_each([group.q for group in groups]), strict=True):
+            group.q = q
+        first = [group.times(group.q).mT for group in groups]
+        own = join_stacks(first)
+        mean = (yield own) / size
+        bases = orthonormal_each([each.mT for each in split_stacks(mean, first)])
+        for group, shift, basis in zip(groups, split_stacks(mean - own, first), bases, strict=True):
+            # Levelling: each rank takes the mean as its own part along Q, which keeps the sum of the residuals.
+            # Otherwise they drift apart there, and the rounding errors grow with them.
+            group.p = shift.mT
+            group.add_products(room.owns, group.q, 1.0, clear=False)
+            group.p = basis
+
+    second = [group.transposed_times(group.p).mT for group in groups] + [room.owns[i][None] for i in whole]
+    own = join_stacks(second)
+    means = split_stacks((yield own) / size, second)
+    taken = split_stacks(own.neg_(), second)
+    for group, negated_q, mean_q in zip(groups, taken, means, strict=False):
+        group.add_products(room.owns, negated_q.mT, 1.0, clear=False)
+        group.add_products(room.means, mean_q.mT, 1.0, clear=True)
+        for i, q in zip(group.members, mean_q.mT.clone(memory_format=torch.contiguous_format), strict=True):
+            states[i]["q"] = q
+    if whole:
+        add_each([room.owns[i] for i in whole], [each[0] for each in taken[len(groups) :]])
+        copy_each([room.means[i] for i in whole], [each[0] for each in means[len(groups) :]])
+    return list(room.owns), list(room.means)
 
 
 def singular_values(m: Tensor, most: int, seed: int = 0) -> Tensor:

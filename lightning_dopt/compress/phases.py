@@ -59,6 +59,11 @@ class Phases(Compressor):
         return self.last.linear
 
     @property
+    def rounds_sums(self) -> bool:  # type: ignore[override]
+        """See :class:`Compressor`."""
+        return self.last.rounds_sums
+
+    @property
     def private(self) -> bool:  # type: ignore[override]
         """See :class:`Compressor`."""
         return self.last.private

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from lightning_dopt._utils import names as _names
 from lightning_dopt._utils.checks import did_you_mean, find
 from lightning_dopt.compress import memory
+from lightning_dopt.compress.adaptive import Adaptive
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.budget import ByteBudget, KeepEnergy, LGreCo
 from lightning_dopt.compress.compose import Compose
@@ -59,6 +60,7 @@ _CLASSES: dict[str, type[Codec]] = {
     "dct_top_k": DCTTopK,
     "compose": Compose,
     "phases": Phases,
+    "adaptive": Adaptive,
     "fed_zip": FedZip,
     "gaussian_noise": GaussianNoise,
     "dense_below": DenseBelow,

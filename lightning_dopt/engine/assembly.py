@@ -16,6 +16,7 @@ from lightning_dopt.corrections.base import Context
 from lightning_dopt.engine.buffer_sync import BufferSync
 from lightning_dopt.engine.build import Builder, selected
 from lightning_dopt.engine.checks import ParameterChecks
+from lightning_dopt.engine.codec_fitter import CodecFitter
 from lightning_dopt.engine.distance import sketched_distance
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.excess import warn_of_crossing, warn_of_excess
@@ -50,6 +51,7 @@ class EngineAssembly(EngineState):
     builder_class: type[Builder] = Builder
     checks_class: type[ParameterChecks] = ParameterChecks
     due_class: type[Due] = Due
+    codec_fitter_class: type[CodecFitter] = CodecFitter
     fitter_class: type[LinkFitter] = LinkFitter
     half_class: type[GradientHalf] = GradientHalf
     shares_start = True
@@ -194,6 +196,13 @@ class EngineAssembly(EngineState):
         self.fitter = None
         if fits_link:
             self.fitter = self.fitter_class(builder, self.masked, rules)
+        self.codec_fitter = None
+        if plan.fits_codec and world.size > plan.within:
+            if not self._may_fit_link:
+                raise RefusalError(
+                    "codec='adaptive': needs whole replicas that all take each step; choose a fixed codec, such as Int8()"
+                )
+            self.codec_fitter = self.codec_fitter_class(builder, self.masked)
         self.zero_rates = ZeroRates(self.parameters, self.traits, self.runners)
         self.flat.hand_back()
 
@@ -207,7 +216,7 @@ class EngineAssembly(EngineState):
         self.replica_step = None
         if self.plan.outer_step and self._device.type != "meta":
             sender = self.traits.sender(self.plan.syncs[-1])
-            replicas = self.world.size // self.plan.within
+            replicas = self.world.size // self.plan.within if self.runners else 1
             storage = self._storage("parameters")
             self.replica_step = ReplicaStep(self.parameters, self.flat.lanes, sender, replicas, storage)
             self.replica_step.follow(self.inner.optimizers)
@@ -318,8 +327,8 @@ class EngineAssembly(EngineState):
         self.traits.close()
         if self.variates is not None:
             self.variates.close()
-        if self.fitter is not None:
-            self.fitter.close()
+        if fitter := self.fitter or self.codec_fitter:
+            fitter.close()
         if self.replica_step is not None:
             self.replica_step.close()
         self.inner.close()

@@ -98,6 +98,9 @@ class Builder:
         """Whether the mean within a machine is the first hop of the plan's own buckets, which then leave during backward."""
         # All ranks of a machine must see a damaged message, to undo their memories together.
         self._in_shares = in_shares and self._averages_in_buckets and not plan.checksum
+        if plan.fits_codec:
+            # All rungs have one residual, and low ranks need whole matrices.
+            self._in_shares = False
         reads_gradients = bool(of_gradients or corrections)
         self.averages_first = plan.has_one_sender and reads_gradients and not self._averages_in_buckets
         for index, (sync, label) in enumerate(zip(plan, plan.labels(), strict=True)):

@@ -9,7 +9,9 @@ from torch import Tensor
 
 from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.comm.world import Comm, World
-from lightning_dopt.compress.memory import as_compressor
+from lightning_dopt.compress import rounded_sum
+from lightning_dopt.compress.lowrank import only_for_sums
+from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.engine.channel_state import ChannelState, Tensors
 from lightning_dopt.engine.encoder import Encoder
 from lightning_dopt.engine.exchange import MessageExchange
@@ -105,6 +107,10 @@ class Channel:
         self.side = SideStream(lane.live.device) if sync.apply.overlaps else None
         """Packs and unpacks messages while training continues."""
         self._set_transport(*self._choose_transport())
+        if any(piece.codec.rounds_sums for piece in self.encoder.packing.pieces):
+            has_all_ranks = self.sums and world.leave_out is None and not sync.apply.overlaps
+            if not (has_all_ranks and self.encoder.compressor.rounds_sums and type(self.memory) is ErrorFeedback):
+                raise only_for_sums(sync.codec)
 
     # ------------------------------------------------------------------ how messages travel
 
@@ -176,6 +182,8 @@ class Channel:
             hops_per_exchange = 2
         elif self.transport == "all_reduce":
             hops_per_exchange = max((piece.codec.sums_per_message for piece in self.encoder.packing.pieces), default=1)
+            if self.encoder.compressor.rounds_sums:
+                hops_per_exchange *= rounded_sum.hops(self.world.size)
         return self.exchanges * hops_per_exchange
 
     @property

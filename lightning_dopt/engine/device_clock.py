@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -41,6 +42,16 @@ class DeviceClock:
     def restart(self) -> None:
         """Begin the next lap now, and leave out the time since the last."""
         self._start = self._mark()
+
+    def forget(self) -> None:
+        """Drop all laps, and begin the next now."""
+        self._laps.clear()
+        self._finished = []
+        self.restart()
+
+    def reached(self) -> Callable[[], bool] | None:
+        """Return a function that tells whether the device has done the work that is launched by now; ``None`` without streams."""
+        return self._mark().query if self._has_events else None
 
     def lap(self, steps: int = 1) -> None:
         """End a lap of so many steps, and begin the next."""

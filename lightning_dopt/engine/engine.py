@@ -270,6 +270,8 @@ class Engine(EngineOutlook):
             self.fitter.after_rounds(step)
         if buffers is not None and not self._buffers_first:
             yield from buffers.average(step)
+        if self.codec_fitter is not None:
+            yield from self.codec_fitter.after_step()
         self.world.end_round()
 
     def _follow_new_masks(self) -> None:
@@ -316,8 +318,8 @@ class Engine(EngineOutlook):
         _later.flush()
         self.world.step = self.step
         self.flat.reclaim()
-        if self.fitter is not None:
-            yield from self.fitter.wait_pending()
+        if fitter := self.fitter or self.codec_fitter:
+            yield from fitter.wait_pending()
         frozen = self.zero_rates.keep()
         yield from self._rounds.finish(self.runners, self.step)
         self.zero_rates.restore(frozen)
@@ -362,8 +364,8 @@ class Engine(EngineOutlook):
         for runner in self.runners:
             yield from runner.wait_pending()
         yield from self._rounds.drift.wait_pending()
-        if self.fitter is not None:
-            yield from self.fitter.wait_pending()
+        if fitter := self.fitter or self.codec_fitter:
+            yield from fitter.wait_pending()
 
     def channels(self, label: str) -> list[Channel]:
         """The channels of a sync, one for each of its messages (buckets of gradients, tensors of different types).

@@ -217,7 +217,7 @@ class MessageExchange:
                 out = message
 
         rounds = packing.rounds(value, self.state.codec, self.seed, len(self.world.present), out, direct_update)
-        own, mean = yield from channel.transfers.sum_rounds(rounds)
+        own, mean = yield from channel.transfers.sum_rounds(rounds, self.encoder.compressor.rounds_sums)
         if direct_update is None:
             own = self._note_sent(own)
         self._store_residual()

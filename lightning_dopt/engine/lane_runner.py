@@ -115,6 +115,7 @@ class LaneRunner:
         """Continue with another schedule, delay or compressor. Nothing may be in flight."""
         self.channel.join()
         channel.state.memory = self.channel.state.memory
+        channel.state.codec = self.channel.state.codec
         channel.state.working_dtypes = self.channel.state.working_dtypes
         self.sync = sync
         self.channel = channel

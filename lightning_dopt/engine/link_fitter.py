@@ -11,15 +11,10 @@ from collections.abc import Collection
 from dataclasses import asdict
 from typing import Any, NamedTuple
 
-import torch
-from torch import Tensor
-
 from lightning_dopt._earlier.rules import Rules
-from lightning_dopt._utils.patch import patched
-from lightning_dopt.comm.travel import Travel
-from lightning_dopt.comm.world import Comm, Pending
+from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine.build import Builder
-from lightning_dopt.engine.device_clock import DeviceClock
+from lightning_dopt.engine.shared_times import LABEL, SharedTimes
 from lightning_dopt.engine.sync_runner import of_parameters
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.plan import Plan
@@ -28,8 +23,6 @@ from lightning_dopt.sync.ladder import FRAGMENTS, NOISE, WAITING, IntervalTimes,
 from lightning_dopt.sync.schedules import Every
 from lightning_dopt.sync.short_rounds import FEWEST_REPLICAS, SHORT, ShortRounds
 
-LABEL = "fit_link"
-"""Name of the shared times in the ledger."""
 _BUFFER_ROUNDS = 4
 """Rounds between two averages of the buffers. Ranks wait for these, and training does not depend on them."""
 _NO_SHORT_ROUNDS, _NO_SIGNS = 0.5, 1.0
@@ -71,7 +64,7 @@ class _From(Every):
         self.offset = first - n
 
 
-class LinkFitter:
+class LinkFitter(SharedTimes):
     """Changes the schedule, delay and codec of the runners of parameters, on all ranks at the same step.
 
     By the end of an interval, a rank has applied the previous fragment and sends the next one. It sends its times of that
@@ -86,10 +79,10 @@ class LinkFitter:
 
     def __init__(self, builder: Builder, masked: Collection[str], rules: Rules) -> None:
         self.rules = rules
-        self.builder = builder
-        self.world = builder.world
         self.masked = masked
         self.runners = of_parameters(builder.runners)
+        super().__init__(builder, {runner.label for runner in self.runners})
+        self.world.travel = self._travel
         self.ladder = Ladder()
         self.short: ShortRounds | None = None
         """``None`` if this run never takes short rounds."""
@@ -102,18 +95,10 @@ class LinkFitter:
         """Number of fragments that have been sent."""
         self.next_step = self.ladder.rung.interval
         """The step that ends the present interval."""
-        self._device = builder.flat.lanes[0].live.device
-        self._clock = DeviceClock(self._device)
-        self._travel = self.world.travel = Travel({runner.label for runner in self.runners})
-        self._report: Pending | list[float] | None = None
-        """The maxima of :meth:`_share_times` over all ranks, or the all-reduce that finds them."""
         self._lap_start: float | None = None
         self._travel_per_bit = 0.0
         self._bits = self.ladder.rung.bits
         """Those of the message that was timed last."""
-        self._report_travel = Travel({LABEL})
-        self._round_trip = math.inf
-        """The shortest travel of a report, which has too few bytes for the bandwidth to matter."""
         self._waited_beside: float | None = None
         self._step_seconds = 0.0
         self._apply_seconds = 0.0
@@ -233,15 +218,6 @@ class LinkFitter:
             return 0.0
         return self._lap_start - before
 
-    def _busy_seconds(self) -> float:
-        """Read a clock that stands still while this rank waits for others."""
-        world = self.world
-        if world.clock is not None:
-            return world.clock.now - world.clock.stall_s
-        # Work that the device has only queued belongs to the time that ends here.
-        self._clock.wait()
-        return world.now - world.ledger.stall_s
-
     def _share_times(self, encoding: float) -> None:
         """Start to find the shortest travel of all ranks, and the longest of their other times."""
         round_trip = self._known_round_trip
@@ -250,13 +226,7 @@ class LinkFitter:
         report = _Report(
             -self._travel_per_bit, self._step_seconds, encoding, self._restriction, self._bits, -round_trip
         )
-        with patched(self.world, travel=self._report_travel):
-            self._report = self._maximum(list(report))
-
-    @property
-    def _known_round_trip(self) -> float:
-        clock = self.world.clock
-        return self._round_trip if clock is None else clock.link.latency
+        self._share(list(report))
 
     @property
     def _restriction(self) -> float:
@@ -267,16 +237,6 @@ class LinkFitter:
         if self._device.type not in ("cpu", "meta"):
             return _NO_SHORT_ROUNDS
         return 0.0
-
-    def _maximum(self, values: list[float]) -> Pending | list[float]:
-        return self.world.all_reduce_max(torch.tensor(values, dtype=torch.float32, device=self._device), LABEL)
-
-    def wait_pending(self) -> Comm[None]:
-        """Wait for the shared times, without acting on them."""
-        if isinstance(self._report, Pending):
-            shared: Tensor = yield self._report
-            self._report = shared.tolist()
-            self._round_trip = min(self._round_trip, self._report_travel.take())
 
     def _observe(self) -> Comm[None]:
         """Wait for the shared times, and pass them to the ladder."""
@@ -299,13 +259,6 @@ class LinkFitter:
             self.short = None
         if self.short is not None:
             self.short.observe(self.ladder, hops, latency)
-
-    def close(self) -> None:
-        """Stop timing messages."""
-        self._travel.take()
-        self._report_travel.take()
-        if self.world.travel is self._travel:
-            self.world.travel = None
 
     # ------------------------------------------------------------------ state
 

@@ -144,7 +144,7 @@ class MaskedGradients:
             self._spreaders[id(sync)] = spreader(self.plan, sync, self.size)
         component = self._spreaders[id(sync)]
         if component is None:
-            if sync.isotropic or self.plan.fit_link or self.plan.outer_step:
+            if sync.isotropic or self.plan.fit_link or self.plan.fits_codec or self.plan.outer_step:
                 self.names.add(name)
             return None
         late = "mask it in on_before_optimizer_step, " if sync.what.slot == "gradients" else ""

@@ -116,7 +116,7 @@ class EngineOutlook(EngineAssembly):
         """Whether the plan allows any step to skip :meth:`before_step` and :meth:`after_step`."""
         if self.corrections or self.plan.outer_step or self.world.leave_out is not None:
             return False
-        has_work_after_step = self.buffer_runner is not None or self.plan.compare_every > 0
+        has_work_after_step = self.buffer_runner is not None or self.plan.compare_every > 0 or self.plan.fits_codec
         if any(self.gradients) and has_work_after_step:
             return False
         return self._after_only

@@ -59,6 +59,8 @@ def _innermost(part: Part) -> Iterator[Compressor]:
 
 def _fills_zeros(compressor: Compressor) -> bool:
     """Try a compressor on matrices with scattered zeros, so that custom ones need not declare anything."""
+    if compressor.rounds_sums:
+        return True
     generator = torch.Generator().manual_seed(0)
     # With the second share, a compressor that selects the largest elements has to take zeros.
     for share in (0.5, 0.998):

@@ -15,6 +15,7 @@ from lightning_dopt.comm.world import World
 from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.engine import resolved
 from lightning_dopt.engine.buffer_sync import BufferSync
+from lightning_dopt.engine.codec_fitter import CodecFitter
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
@@ -61,6 +62,7 @@ class EngineState:
     zero_rates: ZeroRates
     masked: set[str]
     fitter: LinkFitter | None
+    codec_fitter: CodecFitter | None = None
     replica_step: ReplicaStep | None = None
     rules = Rules()
     """The rules that the run began with."""
@@ -155,6 +157,8 @@ class EngineState:
             state["masked"] = sorted(self.masked)
         if self.fitter is not None:
             state["fitter"] = self.fitter.state_dict()
+        if self.codec_fitter is not None:
+            state["codec_fitter"] = self.codec_fitter.state_dict()
         return state
 
     def _late_state(self) -> dict[str, Any] | None:
@@ -184,6 +188,8 @@ class EngineState:
         if self.fitter is not None:
             state["rung"] = self.fitter.ladder.index
             state["shortens"] = self.fitter.short is not None
+        if self.codec_fitter is not None:
+            state["codec_rung"] = self.codec_fitter.ladder.rung
         if self.buffer_sync is not None:
             state["selects_buffers"] = self.buffer_sync.selects or self.world.size == 1
         return state
@@ -197,6 +203,8 @@ class EngineState:
         self._continue_with(plan, version, stored_rules(state, plan, self.rules))
         self._load_ends(state["ends"])
         self.begin_at(int(state["step"]), state.get("rung", 0))
+        if self.codec_fitter is not None:
+            self.codec_fitter.begin_on(state.get("codec_rung", 0))
         for runner in self.all_runners:
             runner.rounds = int(state["rounds"].get(runner.label, 0))
 
@@ -232,6 +240,8 @@ class EngineState:
         if self.fitter is not None:
             # The rung decides the codecs of the channels, which are loaded below.
             self.fitter.load_state_dict(state["fitter"])
+        if self.codec_fitter is not None:
+            self.codec_fitter.load_state_dict(state["codec_fitter"])
         # The lanes and the fitter share this set, so it is changed in place.
         self.masked.update(state.get("masked", ()))
         if self.buffer_sync is not None:

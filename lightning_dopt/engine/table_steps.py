@@ -128,7 +128,7 @@ class TableSteps:
 def is_gossip(plan: Plan) -> bool:
     """Return whether replicas only average all their weights with neighbors. Rounds with a common result are local SGD."""
     if plan.outer_step:
-        return True
+        return plan.syncs[-1].what.slot != "gradients"
     syncs = plan.between_replicas().syncs
     if len(syncs) != 1 or plan.corrections:
         return False

@@ -9,6 +9,7 @@ from torch import Tensor
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress.base import Rounds
 from lightning_dopt.compress.packing import Packing
+from lightning_dopt.compress.rounded_sum import rounded_sum
 from lightning_dopt.engine.flight import BufferPool
 from lightning_dopt.engine.received import Inspection
 from lightning_dopt.topology.base import Topology
@@ -34,20 +35,23 @@ class Transfers:
         self.inspection = inspection
         self.buffers = buffers
 
-    def sum(self, part: Tensor) -> Comm[Tensor]:
-        """The sum over all ranks, in place."""
+    def sum(self, part: Tensor, rounded: bool = False) -> Comm[Tensor]:
+        """The sum over all ranks, in place unless it is :func:`rounded <rounded_sum>`."""
         if self.world.size == 1:
             return part
-        total: Tensor = yield self.world.all_reduce(part, self.label)
+        if rounded and len(part):
+            total = yield from rounded_sum(part, self.world.size, self.world.rank, self.swap)
+        else:
+            total = yield self.world.all_reduce(part, self.label)
         self.inspection.check_sum(total)
         return total
 
-    def sum_rounds(self, rounds: Rounds) -> Comm[tuple[Tensor, Tensor]]:
+    def sum_rounds(self, rounds: Rounds, rounded: bool = False) -> Comm[tuple[Tensor, Tensor]]:
         """Sum each tensor that a linear codec yields. Returns this rank's contribution and the mean."""
         try:
             part = next(rounds)
             while True:
-                part = rounds.send((yield from self.sum(part)))
+                part = rounds.send((yield from self.sum(part, rounded)))
         except StopIteration as stop:
             return stop.value
 

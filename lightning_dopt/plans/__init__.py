@@ -7,7 +7,7 @@ from lightning_dopt.plans.adloco import adloco
 from lightning_dopt.plans.beer import beer
 from lightning_dopt.plans.cellm import cellm
 from lightning_dopt.plans.co2 import co2
-from lightning_dopt.plans.compressed_ddp import compressed_ddp
+from lightning_dopt.plans.compressed_ddp import adaptive_ddp, compressed_ddp
 from lightning_dopt.plans.compressed_gossip import choco_sgd, deep_squeeze, moniqua
 from lightning_dopt.plans.compressed_rounds import fedzip, scafcom, scaffold, scallion, sketched
 from lightning_dopt.plans.controlled import fed_admm, fedspeed, local_gda, proxskip, robust_admm
@@ -81,6 +81,7 @@ __all__ = [  # noqa: RUF022  (by family, see FAMILIES)
     "mt_dao",
     "savic",
     "single_merge",
+    "adaptive_ddp",
     "compressed_ddp",
     "l_greco",
     "powersgd",
@@ -149,6 +150,7 @@ __all__ = [  # noqa: RUF022  (by family, see FAMILIES)
 
 FAMILIES = {
     "slow_link": "local steps, then an average",
+    "adaptive_ddp": "gradients in as few bytes as the link demands",
     "compressed_ddp": "compressed gradients in every step",
     "efficient_adam": "optimizers with small messages in every step",
     "gossip": "gossip: averages with neighbors",

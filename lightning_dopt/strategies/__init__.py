@@ -100,6 +100,7 @@ _TABLE = {
     "fast_gossip": _Entry(FastGossipStrategy),
     "weighted_gossip": _Entry(WeightedGossipStrategy),
     "compressed_ddp": _Entry(CompressedDDPStrategy),
+    "adaptive_ddp": _Entry(CompressedDDPStrategy, preset={"codec": "adaptive"}),
     "lo_fi": _Entry(LoFiStrategy),
     "efficient_adam": _Entry(EfficientAdamStrategy),
     "distributed_lion": _Entry(DistributedLionStrategy),

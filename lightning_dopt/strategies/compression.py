@@ -29,13 +29,17 @@ class CompressedDDPStrategy(ReplicaStrategy):
     Args:
         codec: Packs the gradients, such as ``TopK(0.01)`` (the largest hundredth of the elements). What a lossy compressor leaves
             out is sent in later steps (``ErrorFeedback``). ``None`` means ``Int8()``, a quarter of DDP's bytes.
+            ``"adaptive"`` follows the link, as ``strategy="adaptive_ddp"`` does.
+        outer_step: Whether the outer step of ``slow_link`` follows every fourth step of the optimizer. It sends nothing.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``.
 
     See :func:`lightning_dopt.plans.compressed_ddp` for the sources.
     """
 
-    def __init__(self, codec: OrName[Codec] | None = None, **options: Unpack[ReplicaOptions]) -> None:
-        super().__init__(plan=plans.compressed_ddp(codec), **options)
+    def __init__(
+        self, codec: OrName[Codec] | None = None, *, outer_step: bool = False, **options: Unpack[ReplicaOptions]
+    ) -> None:
+        super().__init__(plan=plans.compressed_ddp(codec, outer_step=outer_step), **options)
 
 
 class EfficientAdamStrategy(ReplicaStrategy):

@@ -6,7 +6,8 @@ import warnings
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from lightning_dopt.compress.memory import as_compressor
+from lightning_dopt.combine import Mixing
+from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.corrections.base import Correction
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.outer import FromOptimizer
@@ -44,9 +45,25 @@ def check_storage(plan: Plan) -> None:
         )
 
 
+def _averages_gradients(plan: Plan) -> bool:
+    """Return whether a plan only takes the mean of all gradients over all replicas."""
+    syncs = plan.between_replicas().syncs
+    if len(syncs) != 1 or plan.corrections:
+        return False
+    (sync,) = syncs
+    is_mean = sync.topology == Complete() and sync.combine == Mixing() and sync.apply == Blocking()
+    return is_mean and sync.what.slot == "gradients" and sync.what.match == "*" and sync.transport == "auto"
+
+
+def check_adaptive(plan: Plan) -> None:
+    """Refuse the codec ``Adaptive`` in plans that its ladder was not made for."""
+    if plan.fits_codec and not (_averages_gradients(plan) and type(plan.syncs[-1].codec) is ErrorFeedback):
+        raise RefusalError("codec='adaptive': works only in compressed_ddp; here choose a fixed codec, such as Int8()")
+
+
 def check_outer_step(plan: Plan) -> None:
-    """Refuse the outer step of each replica for other plans than gossip."""
-    if not plan.outer_step:
+    """Refuse the outer step of each replica for other plans than gossip and a mean of gradients."""
+    if not plan.outer_step or _averages_gradients(plan):
         return
     syncs = plan.between_replicas().syncs
     mixes_weights = all(sync.what.slot != "gradients" and sync.signal == "value" and not sync.outer for sync in syncs)

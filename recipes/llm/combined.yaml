@@ -16,14 +16,11 @@ trainer:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: llm_combined}
   strategy:
-    class_path: lightning_dopt.GossipStrategy
-    init_args:
-      topology: {class_path: lightning_dopt.OnePeerExponential}
-      codec: {class_path: lightning_dopt.Int8}
-      sync_every: 4
+    class_path: lightning_dopt.FastGossipStrategy
+    init_args: {sync_every: 4}
   callbacks:
     - class_path: lightning_dopt.callbacks.LowRank
-      init_args: {rank: 0.25}
+      init_args: {rank: 0.25, method: diagonal}
 model:
   class_path: lightning_dopt.recipes.llm.ByteGPT
   init_args: {n_layer: 4, n_head: 4, n_embd: 128, context: 64, lr: 3e-3, warmup_steps: 40}

@@ -252,6 +252,8 @@ SUBJECTS = {EXACT: Subject("compressed_ddp", options={"codec": dopt.Identity()},
         Subject("fast_gossip"),
         Subject("weighted_gossip"),
         Subject("compressed_ddp"),
+        # The virtual link takes every run to a low rank at the same step.
+        Subject("adaptive_ddp", options={"link": dopt.Link(mbit=0.001), "link_step_seconds": 0.1}),
         Subject("lo_fi"),
         Subject("planned", "planned", {"link": dopt.Link(1.0, 50.0), "step_seconds": 0.1, "steps": 10_000}),
         Subject("demo", _STEPS, {"k": 4, "chunk": 4}),
@@ -286,7 +288,19 @@ _BY_MACHINE = {"within": "auto"}
 ON_TWO_NODES = {
     f"{name} on two nodes": replace(SUBJECTS[name], options=SUBJECTS[name].options | options, ranks=4, nodes=2)
     for name, options in {
-        **{name: {} for name in (EXACT, "gossip", "fast_gossip", "compressed_ddp", "demo", "slow_link", "pooled")},
+        **{
+            name: {}
+            for name in (
+                EXACT,
+                "gossip",
+                "fast_gossip",
+                "compressed_ddp",
+                "adaptive_ddp",
+                "demo",
+                "slow_link",
+                "pooled",
+            )
+        },
         "local_sgd": _BY_MACHINE,
     }.items()
 }

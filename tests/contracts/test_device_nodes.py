@@ -22,6 +22,7 @@ STRATEGIES = {
     "gossip": dopt.GossipStrategy,
     "fast_gossip": dopt.FastGossipStrategy,
     "compressed_ddp": dopt.CompressedDDPStrategy,
+    "rounded factors": lambda: dopt.CompressedDDPStrategy(dopt.LowRank(2, bits=4)),
     "slow_link": lambda: dopt.SlowLinkStrategy(4, codec="identity"),
     "pooled": lambda: dopt.PooledStrategy(4, codec="identity"),
 }

@@ -56,6 +56,7 @@ PLANS = {
     "awc": plans.gossip(order="awc"),
     "choco": plans.gossip(Ring(), codec=TopK(0.3)),
     "topk_ef": plans.compressed_ddp(TopK(0.1)),
+    "rounded_factors": plans.compressed_ddp(LowRank(2, bits=4), outer_step=True),
     "powersgd": plans.compressed_ddp(LowRank(2)),
     "randk": plans.compressed_ddp(RandK(0.2)),
     "lowrank_delta": Plan([Sync(when=Every(3), signal="delta", codec=ErrorFeedback(LowRank(1)))]),

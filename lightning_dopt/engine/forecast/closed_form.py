@@ -16,9 +16,11 @@ from torch import Tensor
 from lightning_dopt.combine import Combine
 from lightning_dopt.comm.ledger import all_gather_bytes, all_reduce_bytes
 from lightning_dopt.comm.link import Link, one_per_rank, slowest
+from lightning_dopt.compress import rounded_sum
 from lightning_dopt.compress.base import Codec, Shape
-from lightning_dopt.compress.memory import as_compressor
+from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.compress.packing import Packing
+from lightning_dopt.engine.codec_ladder import CODECS, CodecLadder
 from lightning_dopt.engine.forecast.cost import Shapes
 from lightning_dopt.flat.slots import FlatTensors, buckets
 from lightning_dopt.plan import Plan, Sync
@@ -98,6 +100,9 @@ def closed_form(
         if rung is None:
             return None
         return closed_form(on_rung(plan, rung), n, shapes, link, step_seconds)
+    if plan.fits_codec and plan.within == 1:
+        codec = CODECS[CodecLadder(shapes.values()).expected(common, n, step)]
+        plan = Plan([Sync(what=plan.syncs[0].what, codec=ErrorFeedback(codec))])
     nbytes = torch.zeros(1, dtype=torch.float64)
     waiting = 0.0
     busy = 0.0
@@ -214,6 +219,10 @@ def _message(sync: Sync, n: int, shapes: tuple[Shape, ...], link: Link) -> _Mess
         if degree is None:
             return None
         return _MessageCost(nbytes * degree, [link.exchange(nbytes * degree)])
+    if codec.rounds_sums:
+        hops = codec.sums_per_message * rounded_sum.hops(n)
+        sent = all_reduce_bytes(nbytes, n)
+        return _MessageCost(sent, hops * [link.exchange(sent // hops)])
     way: str = sync.transport
     if way == "auto" and sums(sync.codec, sync.combine):
         way = "all_reduce"

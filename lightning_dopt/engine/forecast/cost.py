@@ -11,6 +11,7 @@ import torch
 from lightning_dopt._utils.checks import check_choice, check_int
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.link import Link, one_per_rank
+from lightning_dopt.compress.base import Compressor
 from lightning_dopt.engine.forecast.means import Means, changed_at_end, closed, differing
 from lightning_dopt.engine.forecast.sized import META, SizedEngine
 from lightning_dopt.engine.forecast.world import AllRanks
@@ -63,6 +64,8 @@ class Forecast:
     """With ``devices``, the payload bytes that leave the first machine for the syncs."""
     machine_mean_bytes: int = field(default=0, kw_only=True)
     """The same for the means of replicas."""
+    codec: Compressor | None = field(default=None, kw_only=True)
+    """For ``adaptive_ddp``, the codec at the end of the run."""
 
     @property
     def total_bytes(self) -> int:
@@ -184,6 +187,7 @@ def forecast(
         mean_bytes=means.bytes,
         mean_seconds=means.seconds,
         rung=engine.fitter.rung if engine.fitter is not None else None,
+        codec=engine.codec_fitter.codec if engine.codec_fitter is not None else None,
         offloaded=engine.offloaded(),
         pauses=run.pauses,
         machine_bytes=world.crossing,

@@ -12,10 +12,12 @@ from typing_extensions import override
 
 from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.comm.world import Comm, Pending
+from lightning_dopt.compress import rounded_sum
 from lightning_dopt.engine import Engine, own_steps
 from lightning_dopt.engine.build import Builder, selected
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.checks import ParameterChecks
+from lightning_dopt.engine.codec_fitter import CodecFitter
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.forecast.in_flight import LONG_RUN, in_flight
@@ -25,6 +27,7 @@ from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.engine.placement import replica_step_bytes, state_bytes
+from lightning_dopt.engine.shared_times import SharedTimes
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.flat.slots import FlatGradients, Handover, Lane
@@ -77,7 +80,7 @@ class SizedLane(LaneRunner):
         errors = self._measure_errors(round_)
         for exchange in range(round_ * exchanges, (round_ + 1) * exchanges):
             for part in summands:
-                yield self.world.all_reduce(part, label)
+                yield from self._sum(channel, part)
             if channel.transport == "two_phase":
                 yield self.world.chunks(channel.two_phase, 0, label)
                 yield self.world.chunks(channel.two_phase, 1, label)
@@ -89,6 +92,14 @@ class SizedLane(LaneRunner):
                 yield errors
                 errors = None
         return _DONE
+
+    def _sum(self, channel: Channel, part: Tensor) -> Comm[None]:
+        if not channel.encoder.compressor.rounds_sums:
+            yield self.world.all_reduce(part, channel.label)
+            return
+        nbytes = rounded_sum.chunk_bytes(len(part), self.world.size) + channel.transfers.inspection.nbytes
+        for _ in range(rounded_sum.hops(self.world.size)):
+            yield self.world.gossip(nbytes, channel.sync.topology, 0, channel.label)
 
     def _in_sites(self, channel: SiteChannel, round_: int) -> Comm[None]:
         """Send everything that :meth:`SiteChannel.mix` sends."""
@@ -159,6 +170,9 @@ class SizedLane(LaneRunner):
             topology = channel.sync.topology
             degree = max(len(topology.receivers(n, j, k)) for j in range(n) for k in range(topology.period(n) or 1))
             return {"neighbors": degree * (channel.nbytes + self._extra_bytes())}
+        if channel.encoder.compressor.rounds_sums:
+            chunks = sum(rounded_sum.chunk_bytes(len(part), n) for part in _summands(channel))
+            return {"all_reduce": rounded_sum.hops(n) * (n - 1) * chunks}
         found = busiest(channel.two_phase, channel.nbytes)
         if not may_relay(channel.sync.codec):
             del found["two_phase"]
@@ -231,8 +245,8 @@ class _SizedDue(Due):
         yield
 
 
-class _SizedFitter(LinkFitter):
-    """Follows the ladder by the virtual times of all ranks, which it knows without a message."""
+class _SizedTimes(SharedTimes):
+    """Knows the virtual times of all ranks without a message."""
 
     @override
     def _busy_seconds(self) -> float:
@@ -248,6 +262,14 @@ class _SizedFitter(LinkFitter):
         # The all-reduce is started only to count its bytes.
         super()._maximum(values)
         return values
+
+
+class _SizedFitter(_SizedTimes, LinkFitter):
+    pass
+
+
+class _SizedCodecFitter(_SizedTimes, CodecFitter):
+    pass
 
 
 class _SizedBuilder(Builder):
@@ -273,6 +295,7 @@ class SizedEngine(Engine):
 
     builder_class = _SizedBuilder
     checks_class = _SizedChecks
+    codec_fitter_class = _SizedCodecFitter
     due_class = _SizedDue
     fitter_class = _SizedFitter
     half_class = _SizedHalf
@@ -429,7 +452,8 @@ def _lanes(runner: SyncRunner) -> list[SizedLane]:
 def _summands(channel: Channel) -> list[Tensor]:
     """The tensors that a linear codec sums for one message, in order; this creates its warm starts."""
     value = torch.empty(channel.lane.numel, dtype=channel.lane.message_dtype, device=META)
-    rounds = channel.encoder.packing.rounds(value, channel.state.codec, 0, channel.world.size)
+    residual = (value, -1.0) if channel.encoder.compressor.rounds_sums else None
+    rounds = channel.encoder.packing.rounds(value, channel.state.codec, 0, channel.world.size, moved=residual)
     parts = []
     try:
         part = next(rounds)

@@ -10,8 +10,10 @@ from torch import nn
 
 from lightning_dopt.comm import outside
 from lightning_dopt.comm.ledger import Ledger, all_reduce_bytes
+from lightning_dopt.compress import ErrorFeedback, Int8
 from lightning_dopt.engine import Engine
 from lightning_dopt.lightning import _private
+from lightning_dopt.plan import Plan
 from lightning_dopt_command.units import as_bytes
 
 _LITTLE = 0.05
@@ -85,9 +87,16 @@ class Gain:
         line = f"In {steps:,} {unit} {text}, and waited for messages {share:.0%} of the time."
         if not has_saved and share < _LITTLE:
             line += " DDP would have done as well."
+        if share >= _MUCH and engine is not None and _sends_eight_bits(engine.plan):
+            line += ' strategy="adaptive_ddp" would send less.'
         if max(shares.values()) - share >= _MUCH:
             line += f" Rank {slowest} was slow, and held others up for {max(shares.values()) - share:.0%} of the time."
         return line
+
+
+def _sends_eight_bits(plan: Plan) -> bool:
+    sent = [(sync.what.slot, sync.codec) for sync in plan.between_replicas()]
+    return sent == [("gradients", ErrorFeedback(Int8()))] and not plan.corrections
 
 
 def _bytes_of_ddp(engine: Engine, module: nn.Module | None, machines: int) -> int:

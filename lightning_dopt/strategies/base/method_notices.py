@@ -1,9 +1,10 @@
-"""The lines in which gossip and ``slow_link`` say what they do to learning rates and rounds, each once in a fit."""
+"""The lines in which methods say what they do to learning rates, rounds and codecs."""
 
 from __future__ import annotations
 
 import math
 
+from lightning_dopt.compress.base import Compressor
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.table_steps import is_gossip
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
@@ -20,11 +21,14 @@ class MethodNotices:
         self.steps = math.inf
         """The length of the run, if it was known at its start."""
         self._has_told = False
+        self._told_codecs: set[Compressor] = set()
         self._has_warned_of_updates = False
         self._has_warned_of_rung = False
 
     def after_syncs(self, engine: Engine) -> None:
         """Print the lines that are due."""
+        if engine.codec_fitter is not None and engine.codec_fitter.has_settled:
+            self._tell_codec(engine.codec_fitter.codec, engine.step)
         fitter = engine.fitter
         if fitter is None:
             self._tell(engine)
@@ -40,6 +44,8 @@ class MethodNotices:
         if engine.fitter is not None:
             rung = engine.fitter.rung
             self._tell(engine, None if rung == RUNGS[0] else rung)
+        if engine.codec_fitter is not None:
+            self._tell_codec(engine.codec_fitter.codec, engine.step)
         if math.isinf(self.steps):
             self._warn_of_updates(engine, engine.step)
 
@@ -57,6 +63,16 @@ class MethodNotices:
         self._has_told = True
         if line := notice(engine, rung):
             rank_zero_info(line)
+
+    def _tell_codec(self, codec: Compressor, step: int) -> None:
+        if codec in self._told_codecs:
+            return
+        self._told_codecs.add(codec)
+        cost = "; low ranks need more steps than DDP for the same loss" if codec.layerwise else ""
+        rank_zero_info(
+            f"adaptive_ddp: {codec!r} fits the link at step {step}; to pin it, give it as the codec of "
+            f"CompressedDDPStrategy{cost}"
+        )
 
     def _warn_of_rung(self, engine: Engine, rung: Rung) -> None:
         steps = rung.options["sync_every"]

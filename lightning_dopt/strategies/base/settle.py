@@ -229,7 +229,7 @@ def _in_buckets(plan: Plan, bucket_mb: float) -> Plan:
         return plan
     sync = copy.copy(between.syncs[0])
     compressor, _ = as_compressor(sync.codec)
-    if not compressor.every_element or compressor.exact:
+    if not (compressor.every_element or compressor.rounds_sums) or compressor.exact:
         return plan
     sync.what = Gradients(bucket_mb=bucket_mb)
     return between._with(syncs=[sync]).across_machines(plan.within)

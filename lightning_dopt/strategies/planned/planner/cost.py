@@ -19,6 +19,7 @@ from lightning_dopt.comm.link import Link
 from lightning_dopt.compress import LowRank
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import shared_model
+from lightning_dopt.engine.codec_ladder import CodecLadder, hops_of
 from lightning_dopt.engine.forecast import Forecast, forecast
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form, settled
 from lightning_dopt.flat.slots import Field, Lane, buckets
@@ -234,7 +235,19 @@ def slow_link_rung(run: Workload, within: int = 1) -> Rung:
     return rung
 
 
+def settled_ladder(run: Workload, within: int = 1) -> CodecLadder:
+    """Return the ladder of ``adaptive_ddp``, on the rung that is expected in a run."""
+    ladder = CodecLadder(run.parameters.values())
+    ladder.begin_on(ladder.expected(run.link, run.n // within, run.step_seconds))
+    return ladder
+
+
 def _loss(method: str, options: Options, run: Workload) -> Loss | None:
+    if method == "adaptive_ddp":
+        ladder = settled_ladder(run, int(options.get("within", 1)))
+        # The ladder's own assumption, and at most twice that.
+        likely = ladder.more_steps(ladder.rung) ** evidence.exponent(run.steps).likely - 1
+        return Loss(0.0, likely, 2 * likely + evidence.GRADIENTS[method].high)
     if method in evidence.GRADIENTS:
         return (evidence.FINE_TUNING_GRADIENTS if run.pretrained else evidence.GRADIENTS)[method]
     replicas = run.n // int(options.get("within", 1))
@@ -276,6 +289,8 @@ def _gradients(method: str, options: Options, run: Workload) -> tuple[float, tup
     message = _message(method, run)
     whole = message.seconds_per_step
     latency = min(whole, run.link.all_reduce(0, run.n) if method in ("ddp", "powersgd") else run.link.latency)
+    if method == "adaptive_ddp":
+        latency = whole - run.link.transfer(int(message.bytes_per_step))
     first, last = _outer_buckets(run)
     backward = evidence.BACKWARD * run.step_seconds if run.backward_seconds is None else run.backward_seconds
     waiting = max(whole - (1 - first) * backward, latency + last * (whole - latency))
@@ -284,6 +299,10 @@ def _gradients(method: str, options: Options, run: Workload) -> tuple[float, tup
 
 def _message(method: str, run: Workload) -> ClosedForm:
     """The cost of all gradients in one message."""
+    if method == "adaptive_ddp":
+        ladder = settled_ladder(run)
+        sent = all_reduce_bytes(ladder.nbytes[ladder.rung], run.n)
+        return ClosedForm(sent, run.link.transfer(sent) + hops_of(ladder.rung, run.n) * run.link.latency)
     if method == "powersgd":  # two sums, one for each factor
         nbytes = factor_bytes(run)
         seconds = run.link.all_reduce(nbytes, run.n) + run.link.all_reduce(0, run.n)

@@ -61,9 +61,10 @@ TRANSFER = Measured(0.91, 1.0, 1.09, "twenty random plans behind shaped links: `
 """Measured time of waiting relative to its forecast."""
 
 ENCODING = {"ddp": 0.0, "compressed_ddp": 10.0, "terngrad": 23.0, "drive": 30.0, "powersgd": 13.0, "lo_fi": 0.0}
-ENCODING |= {"int8": 18.0, "e3m0": 24.0, "sign": 18.0}
+ENCODING |= {"int8": 18.0, "e3m0": 24.0, "sign": 18.0, "adaptive_ddp": 20.0}
 """Processor time of an exchange in copies of the parameters: by method, beyond that of DDP, or by the codec of a round.
-From the runs of ``python -m benchmarks.strategies.planned.choice``; those of ``drive``, ``int8`` and ``sign`` are estimates."""
+From the runs of ``python -m benchmarks.strategies.planned.choice``.
+Those of ``drive``, ``int8``, ``sign`` and ``adaptive_ddp`` are estimates."""
 
 LEVELLING = 0.25
 """The same for the isotropic change of a matrix, for each element of its shorter side: ten operations per element and side."""
@@ -98,6 +99,7 @@ LEFT_OUT = {"int8": 0.0, "e3m0": 0.04, "sign": 0.62}
 GRADIENTS = {
     "ddp": Loss(0.0, 0.0, 0.0),
     "compressed_ddp": Loss(0.0, 0.0, 0.0025),
+    "adaptive_ddp": Loss(0.0, 0.0, 0.01),  # an estimate for four bits; low ranks add to it
     "terngrad": Loss(0.0, 0.012, 0.019),
     "drive": Loss(0.0, 0.02, 0.046),
     "powersgd": Loss(0.0, 0.11, 0.115),

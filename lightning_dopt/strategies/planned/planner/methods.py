@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from .cost import Options, between_replicas, factor_bytes, slow_link_rung
+from .cost import Options, between_replicas, factor_bytes, settled_ladder, slow_link_rung
 from .run import Workload
 
 Call = tuple[str, Options]
@@ -24,6 +24,10 @@ def calls(run: Workload) -> tuple[list[Call], dict[str, str]]:
     senders = run.n // int(by_node.get("within", 1))
     found: list[Call] = [("ddp", {}), ("compressed_ddp", by_node)]
     dropped: dict[str, str] = {}
+    if settled_ladder(run, run.n // senders).rung > 0:
+        found.append(("adaptive_ddp", by_node))
+    else:
+        dropped["adaptive_ddp"] = "it would keep the eight bits of compressed_ddp"
     if factor_bytes(run) < run.count:
         found.append(("powersgd", by_node))
     else:
@@ -50,7 +54,7 @@ def calls(run: Workload) -> tuple[list[Call], dict[str, str]]:
         dropped["lo_fi"] = "only for fine-tuning, which pretrained=True or --pretrained declares"
     if run.within == 1 and run.n > 3:
         dropped["sites"] = "no node is known to have several ranks; within= or --within says so"
-    dropped["gossip"] = "it was the fastest on no measured link"
+    dropped["gossip"] = "the loss of fast_gossip cannot be forecast yet; try it with dopt compare"
     return found, dropped
 
 
