@@ -156,6 +156,7 @@ nav:
           - Gossip: methods/gossip.md
           - Compressed gradients: methods/compression.md
           - Local updates: methods/local_updates.md
+          - How slow_link works: methods/slow_link.md
           - Low-rank models: methods/lowrank.md
           - A second server: guides/second_server.md
           - Different data on each machine: guides/different_data.md
@@ -192,7 +193,6 @@ nav:
       - Troubleshooting: guides/troubleshooting.md
   - Research:
       - Methods:
-          - How slow_link works: methods/slow_link.md
           - All methods: methods/index.md
           - The five founding papers: methods/founding_papers.md
           - Asynchronous training: methods/asynchronous.md

@@ -86,6 +86,7 @@ These patches remain:
 
 | from | patch | acts on |
 |---|---|---|
+| an import before Lightning's, until the first use | `torch.load`, Lightning's registry of strategies | our components and names, which complete the import |
 | the import | Lightning's `saving.pl_load` | `load_from_checkpoint` of this package's checkpoints and of folders of shards |
 | the import | `_CheckpointConnector._select_ckpt_path` | fits under `dopt host` and `dopt join`, where it notices a forgotten strategy. An entry point of Lightning imports the package there |
 | the import | `_check_config_and_set_final_flags` of the other Lightning package | its Trainers with our strategies, which are told what to import first |

@@ -1,1 +1,0 @@
-"""Plans in training loops other than Lightning's."""

@@ -1,1 +1,0 @@
-"""Measurements of sites that share only a bucket; see ``python -m benchmarks.strategies.sites --help``."""
