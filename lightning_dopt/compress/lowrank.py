@@ -269,7 +269,7 @@ def _rounded_rounds(
         mean = (yield own) / size
         bases = orthonormal_each([each.mT for each in split_stacks(mean, first)])
         for group, shift, basis in zip(groups, split_stacks(mean - own, first), bases, strict=True):
-            # Levelling: each rank takes the mean as its own part along Q, which keeps the sum of the residuals.
+            # Each rank takes the mean as its own part along Q, which keeps the sum of the residuals.
             # Otherwise they drift apart there, and the rounding errors grow with them.
             group.p = shift.mT
             group.add_products(room.owns, group.q, 1.0, clear=False)

@@ -110,7 +110,7 @@ class CodecFitter(SharedTimes):
             self.builder.replace_sync(runner, sync)
 
     def begin_on(self, rung: int) -> None:
-        """Continue on the rung of an earlier engine, and measure anew."""
+        """Continue on the rung of an earlier engine, and measure again."""
         self.ladder.begin_on(rung)
         self._set_rung()
 

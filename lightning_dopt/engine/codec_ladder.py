@@ -108,6 +108,8 @@ class CodecLadder:
         self._remember(times)
         seconds = {rung: self._least_seconds(rung) for rung in self.nbytes}
         target = self._best(seconds)
+        if target in self._seen:
+            target = self._best({rung: each for rung, each in seconds.items() if rung <= max(self._seen)})
         is_sure = self.visits > 1 or seconds[self.rung] > _CLEAR_GAIN * seconds[target]
         if target != self.rung and is_sure and not self._has_deviated:
             self.rung = target if target in self._seen else self._towards(target)
@@ -143,6 +145,12 @@ class CodecLadder:
         for each in similar or self._seen:
             more = self._travel(rung) - self._travel(each)
             bounds.append(self._seen[each].step + min(more, _LAST_BUCKET * more))
+        above = sorted(each for each in similar if each < rung)[-2:]
+        if len(above) == 2:
+            # Each further byte saves at most as much time as those before it.
+            upper, lower = above
+            slope = (self._seen[upper].step - self._seen[lower].step) / (self.nbytes[upper] - self.nbytes[lower])
+            bounds.append(self._seen[lower].step - max(slope, 0.0) * (self.nbytes[lower] - self.nbytes[rung]))
         return max(bounds)
 
     def _towards(self, target: int) -> int:

@@ -24,7 +24,7 @@ from lightning_dopt.strategies.compression import (
 )
 from lightning_dopt.strategies.elastic import ElasticStrategy
 from lightning_dopt.strategies.elastic.diloco import ElasticDiLoCoStrategy
-from lightning_dopt.strategies.gossip import FastGossipStrategy, GossipStrategy, WeightedGossipStrategy
+from lightning_dopt.strategies.gossip import GossipStrategy, WeightedGossipStrategy
 from lightning_dopt.strategies.local_updates import DiLoCoStrategy, LocalSGDStrategy, LoFiStrategy
 from lightning_dopt.strategies.pipeline import PipelineStrategy
 from lightning_dopt.strategies.planned import PlannedStrategy
@@ -53,7 +53,6 @@ __all__ = [
     "EfficientAdamStrategy",
     "ElasticDiLoCoStrategy",
     "ElasticStrategy",
-    "FastGossipStrategy",
     "GossipStrategy",
     "LoFiStrategy",
     "LocalSGDStrategy",
@@ -97,7 +96,7 @@ _TABLE = {
     "local_sgd": _Entry(LocalSGDStrategy),
     "diloco": _Entry(DiLoCoStrategy),
     "gossip": _Entry(GossipStrategy),
-    "fast_gossip": _Entry(FastGossipStrategy),
+    "fast_gossip": _Entry(GossipStrategy, preset={"codec": "rounded", "outer_step": True}),
     "weighted_gossip": _Entry(WeightedGossipStrategy),
     "compressed_ddp": _Entry(CompressedDDPStrategy),
     "adaptive_ddp": _Entry(CompressedDDPStrategy, preset={"codec": "adaptive"}),

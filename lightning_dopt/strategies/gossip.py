@@ -12,7 +12,6 @@ from typing import Literal
 from lightning_dopt import plans
 from lightning_dopt._utils.hints import OrName, Unpack
 from lightning_dopt.compress.base import Codec
-from lightning_dopt.compress.memory import Rounded
 from lightning_dopt.corrections import Correction
 from lightning_dopt.plans.gossip import CorrectionName, Order
 from lightning_dopt.strategies.base.keywords import OptionsButWithin, ReplicaOptions
@@ -85,54 +84,6 @@ class GossipStrategy(ReplicaStrategy):
         replicas = Replicas.of_name(type(self).__name__, "gossip", within, topology=topology, order=order)
         super().__init__(plan=plan, within=replicas.within, **options)
         self._replicas = replicas
-
-
-class FastGossipStrategy(GossipStrategy):
-    """Gossip in eight bits, in which each replica takes outer steps on its own progress.
-
-    .. code-block:: python
-
-        strategy = FastGossipStrategy()  # the same as Trainer(strategy="fast_gossip")
-        trainer = Trainer(devices=4, max_steps=1000, strategy=strategy)
-        trainer.fit(module, data)
-
-    It is ``GossipStrategy(codec="rounded", outer_step=True)``, and needs similar data on all ranks.
-
-    Args:
-        topology: As for :class:`GossipStrategy`.
-        order: As for :class:`GossipStrategy`.
-        sync_every: Steps between two exchanges of a weight. With 4, a quarter of the model travels in each step.
-        within: As for :class:`GossipStrategy`.
-        scale_tables: As for :class:`GossipStrategy`.
-        **options: Those of :class:`ReplicaStrategy`, except ``plan``.
-
-    See :func:`lightning_dopt.plans.fast_gossip` for the source.
-    """
-
-    _fixed_options = ("codec", "correction", "rounds", "outer_step")
-
-    def __init__(
-        self,
-        topology: OrName[Topology] | None = None,
-        order: Literal["atc", "cta", "awc", "auto"] | None = None,
-        sync_every: int = 1,
-        *,
-        within: int | Literal["auto"] | None = None,
-        scale_tables: bool = True,
-        **options: Unpack[OptionsButWithin],
-    ) -> None:
-        super().__init__(
-            topology=topology,
-            codec=Rounded(),
-            correction="none",
-            order=order,
-            sync_every=sync_every,
-            rounds=1,
-            within=within,
-            scale_tables=scale_tables,
-            outer_step=True,
-            **options,
-        )
 
 
 class WeightedGossipStrategy(ReplicaStrategy):

@@ -16,8 +16,11 @@ trainer:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: llm_combined}
   strategy:
-    class_path: lightning_dopt.FastGossipStrategy
-    init_args: {sync_every: 4}
+    class_path: lightning_dopt.GossipStrategy
+    init_args:
+      codec: {class_path: lightning_dopt.compress.Rounded}
+      sync_every: 4
+      outer_step: true
   callbacks:
     - class_path: lightning_dopt.callbacks.LowRank
       init_args: {rank: 0.25, method: diagonal}

@@ -20,7 +20,7 @@ pytestmark = MARKS
 # Four bits would round the shares of two devices otherwise than the message of one.
 STRATEGIES = {
     "gossip": dopt.GossipStrategy,
-    "fast_gossip": dopt.FastGossipStrategy,
+    "fast_gossip": lambda: dopt.GossipStrategy(codec="rounded", outer_step=True),
     "compressed_ddp": dopt.CompressedDDPStrategy,
     "rounded factors": lambda: dopt.CompressedDDPStrategy(dopt.LowRank(2, bits=4)),
     "slow_link": lambda: dopt.SlowLinkStrategy(4, codec="identity"),

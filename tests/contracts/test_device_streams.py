@@ -24,7 +24,7 @@ from tests.support.launch_order import deadlock
 pytestmark = MARKS
 STRATEGIES = {
     "gossip": dopt.GossipStrategy,
-    "fast_gossip": dopt.FastGossipStrategy,
+    "fast_gossip": lambda: dopt.GossipStrategy(codec="rounded", outer_step=True),
     "compressed_ddp": dopt.CompressedDDPStrategy,
     "adaptive_ddp": lambda: dopt.CompressedDDPStrategy("adaptive"),
     "rounded factors": lambda: dopt.CompressedDDPStrategy(dopt.LowRank(2, bits=4)),

@@ -53,7 +53,7 @@ def test_with_lossless_sums_it_is_powersgd(monkeypatch):
     monkeypatch.setattr(Transfers, "sum", lambda self, part, rounded: exact(self, part.clone()))
     ours, powersgd = (simulation(plan).run(12) for plan in (ROUNDED, plans.compressed_ddp(LowRank(3))))
     torch.testing.assert_close(weights_of(ours), weights_of(powersgd), rtol=0, atol=2e-3)
-    # Levelling keeps the residuals of the ranks together.
+    # Only their mean is equal: the residuals of the ranks stay closer together.
     assert residuals_of(ours).std(0).norm() < 0.95 * residuals_of(powersgd).std(0).norm()
 
 

@@ -1,9 +1,11 @@
 """Each part of ``fast_gossip`` equals something simpler, and the whole survives a resume and a death."""
 
 import copy
+from functools import partial
 
 import pytest
 import torch
+from lightning.pytorch.strategies import StrategyRegistry
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
@@ -12,6 +14,7 @@ from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.topology import RoundRobin
 
 SHAPES = {"a": (16, 24), "b": (24, 16), "c": (8, 48), "d": (384,)}
+fast_gossip = partial(dopt.GossipStrategy, codec="rounded", outer_step=True)
 
 
 def drawn(seed):
@@ -89,13 +92,12 @@ def test_a_save_between_two_outer_steps_resumes_bit_for_bit():
 
 
 def test_the_name_is_two_options_of_gossip():
-    assert dopt.FastGossipStrategy().plan == dopt.GossipStrategy(codec="rounded", outer_step=True).plan
-    assert dopt.FastGossipStrategy().plan == plans.fast_gossip()
+    assert StrategyRegistry.get("fast_gossip").plan == fast_gossip().plan == plans.fast_gossip()
     with pytest.raises(ValueError, match="outer_step=True: needs gossip without a correction"):
         dopt.GossipStrategy(correction="gradient_tracking", outer_step=True)
 
 
-@pytest.mark.parametrize("strategy", [dopt.GossipStrategy, dopt.FastGossipStrategy])
+@pytest.mark.parametrize("strategy", [dopt.GossipStrategy, fast_gossip])
 @pytest.mark.parametrize("n", [3, 4, 5])
 def test_one_option_lets_the_others_agree_without_any_rank(strategy, n):
     plan = strategy(on_lost_peer="continue").plan

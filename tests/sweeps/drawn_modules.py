@@ -22,9 +22,10 @@ SEEDS = 200
 METHODS = {
     "lossless": lambda **options: dopt.CompressedDDPStrategy(dopt.compress.Identity(), **options),
     "compressed_ddp": dopt.CompressedDDPStrategy,
+    "rounded factors": lambda **options: dopt.CompressedDDPStrategy(dopt.compress.LowRank(2, bits=4), **options),
     "powersgd": lambda **options: dopt.CompressedDDPStrategy(dopt.compress.LowRank(2), **options),
     "gossip": dopt.GossipStrategy,
-    "fast_gossip": dopt.FastGossipStrategy,
+    "fast_gossip": lambda **options: dopt.GossipStrategy(codec="rounded", outer_step=True, **options),
     "gossip_int8": lambda **options: dopt.GossipStrategy(codec="int8", **options),
     "slow_link": lambda **options: dopt.SlowLinkStrategy(4, **options),
     "pooled": lambda **options: dopt.PooledStrategy(4, lr=0.002, **options),
@@ -157,7 +158,7 @@ class OwnTrial:
         return "" if ours["steps"] == ddp["steps"] else f"{ours['steps']} steps for DDP's {ddp['steps']}"
 
     def _unlike_whole_run(self):
-        all_share = self.habits.method in ("compressed_ddp", "powersgd")
+        all_share = self.habits.method in ("compressed_ddp", "rounded factors", "powersgd")
         if self._are_apart("whole", self.nodes * self.devices if all_share else self.devices):
             return "ranks that share gradients differ"
         is_equal = torch.equal(self._runs["whole"][0]["final"], self._runs["resumed"][0]["final"])
