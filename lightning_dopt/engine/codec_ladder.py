@@ -21,8 +21,8 @@ CODECS: tuple[Compressor, ...] = (Int8(), Int4(), *(LowRank(rank, 1.0, bits=4) f
 FOUR_BITS = 1
 _SMALLER = 0.85
 """A model uses a rank only if that has at most this share of the bytes of the rung above."""
-_STEPS_EXPONENT = 0.1
-"""Below four bits, half the bytes cost about 7 % more steps: ``python -m benchmarks.same_loss``."""
+_STEPS_EXPONENT = 0.05
+"""Rank ``r`` takes about ``1 + 1 / r`` times the steps of small models. This power of the compression allows for wide ones."""
 _TIE = 1.04
 """A better codec may have so many times the lowest cost."""
 _LAST_BUCKET = 1 / 8
@@ -88,7 +88,10 @@ class CodecLadder:
 
     def more_steps(self, rung: int) -> float:
         """Return the assumed factor on the steps of DDP."""
-        return max(1.0, self.nbytes[FOUR_BITS] / self.nbytes[rung]) ** _STEPS_EXPONENT
+        codec = CODECS[rung]
+        if not isinstance(codec, LowRank):
+            return 1.0
+        return (1 + 1 / codec.rank) * (self.nbytes[FOUR_BITS] / self.nbytes[rung]) ** _STEPS_EXPONENT
 
     def _best(self, seconds: Mapping[int, float]) -> int:
         costs = {rung: each * self.more_steps(rung) for rung, each in seconds.items()}

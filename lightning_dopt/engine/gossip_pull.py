@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Sequence
-from statistics import median_low
+from statistics import fmean, median_low
 
 import torch
 from torch import Tensor
@@ -35,8 +35,10 @@ _MOST_TENSORS = 8
 class GossipPull:
     """Watches a sample of one lane, and warns once. It never waits for an accelerator."""
 
-    def __init__(self, fields: Sequence[Field], device: torch.device, period: int = 1) -> None:
-        self._period = period
+    def __init__(self, fields: Sequence[Field], device: torch.device, plan: Plan) -> None:
+        # An outer step enlarges the harm, so there a few tensors may outweigh the others.
+        self._summarize = fmean if plan.outer_step else median_low
+        self._period = period = plan.syncs[-1].when.period or 1
         self._window = max(1, WINDOW // period)
         self._every = max(2, EVERY // period)
         generator = torch.Generator().manual_seed(0)
@@ -56,7 +58,7 @@ class GossipPull:
         if not large or not (sender.inner == "adam" or plan.outer_step):
             return None
         # Different labels show most in the last layers.
-        return cls(large[-_MOST_TENSORS:], lane.live.device, plan.syncs[-1].when.period or 1)
+        return cls(large[-_MOST_TENSORS:], lane.live.device, plan)
 
     @staticmethod
     def suits(plan: Plan) -> bool:
@@ -91,7 +93,7 @@ class GossipPull:
             later.read(torch.cosine_similarity(earlier, self._earlier, dim=1, eps=1e-20), self._judge)
 
     def _judge(self, cosines: list[float]) -> None:
-        cosine = median_low(cosines)
+        cosine = self._summarize(cosines)
         self._evidence = self._evidence + cosine if cosine > THRESHOLD else 0.0
         if self._evidence >= ENOUGH:
             warnings.warn(

@@ -61,6 +61,14 @@ def test_a_recipe_trains_and_is_tested(recipe):
 
 
 @pytest.mark.slow
+def test_the_line_for_a_project_without_an_import():
+    guide = (DOCS / "guides" / "add_to_project.md").read_text()
+    (options,) = re.findall(r"^python train.py fit (.*)", guide, re.MULTILINE)
+    made = LightningCLI(BoringModel, run=False, args=shlex.split(options))
+    assert type(made.trainer.strategy).__name__ == "SlowLinkStrategy"
+
+
+@pytest.mark.slow
 def test_the_forms_that_the_guide_compares():
     guide = (DOCS / "guides" / "lightning_cli.md").read_text()
     rows = re.findall(r"^\| `(--trainer.*?)` \| `(--trainer.*?)` \|", guide, re.MULTILINE)

@@ -105,3 +105,17 @@ def test_one_option_lets_the_others_agree_without_any_rank(strategy, n):
     for dead in range(1, n):
         run = simulation(plan, n, drawn, lambda *_: None, on_lost_peer="continue").kill(dead).run(16)
         assert run.distance() < 0.05 * simulation(plan, n, drawn).distance(), dead
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sync_every", [1, 4])
+@pytest.mark.parametrize("differs", [False, True])
+def test_different_data_are_named_with_sgd_too(sync_every, differs, recwarn):
+    def backward(rank, weights, step):
+        noise(rank, weights, step)
+        for name, bias in drawn(rank * differs).items():
+            weights[name].grad += bias + weights[name].detach()
+
+    plan = plans.fast_gossip(sync_every=sync_every)
+    Simulation(plan, 4, lambda _: drawn(0), backward, lambda weights: torch.optim.SGD(weights, 0.02)).run(200)
+    assert sum("different data" in str(each.message) for each in recwarn) == differs
