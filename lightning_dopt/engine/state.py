@@ -248,7 +248,7 @@ class EngineState:
             # This makes the lanes of its runner, which are loaded below.
             self.buffer_sync.load_state_dict(state.get("buffers"))
         resolved.restore(self.plan, self.all_runners, state, says=self.world.rank == 0)
-        self.step = int(state["step"])
+        self.step = self.world.step = int(state["step"])
         self._begun = bool(state["begun"])
         self._load_ends(state["ends"])
         for runner, saved in zip(self.all_runners, state["runners"], strict=True):

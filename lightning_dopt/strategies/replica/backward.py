@@ -187,6 +187,7 @@ class BackwardPasses:
         def closure_and_sync() -> Any:
             position = self._stepping = driver.position(optimizer)
             self._is_open = False
+            driver.engine.world.step = driver.engine.step + 1  # it seeds the messages of split blocks
             result = closure()
             if self._stepping is not None:
                 self._complete(position)
