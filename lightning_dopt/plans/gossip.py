@@ -152,9 +152,6 @@ def fast_gossip(
         sync_every: Steps between two exchanges of a weight. With 4, a quarter of the model travels in each step.
         scale_tables: Whether embedding tables get longer steps of Adam, which makes up for the averaging of replicas.
 
-    Raises:
-        ValueError: an option out of range.
-
     Source: Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms?", arXiv 1705.09056, with the outer
     step of :func:`slow_link`.
     """

@@ -173,7 +173,9 @@ _TABLE = {
     ),
 }
 
-NAMES: dict[str, type[ReplicaStrategy]] = {name: row.cls for name, row in _TABLE.items() if row.description is None}
+NAMES: dict[str, type[ReplicaStrategy]] = {
+    name: row.cls for name, row in _TABLE.items() if not (row.description or row.preset)
+}
 """The strategies that follow a plan and have a class of their own, by their names in ``Trainer(strategy=...)``."""
 
 WITHOUT_PLAN = {name: row.description for name, row in _TABLE.items() if row.description is not None}

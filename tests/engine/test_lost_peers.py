@@ -613,7 +613,7 @@ def test_a_fit_ends_without_rank_0(tmp_path: Path) -> None:
 
 def test_the_strategy_refuses_before_any_process_starts() -> None:
     for strategy, pattern in [
-        (lambda: GossipStrategy(on_lost_peer="continue"), "reversible weights"),
+        (lambda: GossipStrategy("directed_ring", on_lost_peer="continue"), "reversible weights"),
         (lambda: ReplicaStrategy(Sync(), on_lost_peer="continue"), "neighbor topology"),
         (lambda: GossipStrategy(Ring(), correction="exact_diffusion", patience=1.0), "remembers"),
         (lambda: GossipStrategy(Ring(), rest=3), r"GossipStrategy\(rest=3\)"),

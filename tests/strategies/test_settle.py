@@ -1,6 +1,7 @@
 """One function leads from the user's plan to the plan that runs, for new and for resumed runs."""
 
 import itertools
+import json
 from dataclasses import replace
 from functools import cache
 from importlib import import_module
@@ -31,9 +32,15 @@ def stored(plan):
     return Stored(identity(plan), (5,))
 
 
+def as_of_0_6(plan):
+    """Return the identity without the later options, which must have their defaults."""
+    text = json.dumps(identity(plan))
+    return json.loads(text.replace(', "outer_step": false', "").replace(', "bits": 32', ""))
+
+
 def as_released(plan):
     """Return the identity without the option that the release lacks. A resumed engine takes that from its state."""
-    found = identity(plan)
+    found = as_of_0_6(plan)
     assert found["arguments"].pop("scale_tables")
     return found
 
@@ -52,7 +59,7 @@ def test_each_name_runs_the_plan_of_the_release_in_the_trainer_and_in_other_loop
     for (nodes, devices), clip in itertools.product(settled.LAYOUTS, settled.CLIPS):
         for given in (given_by(StrategyRegistry.get(name)), replicas.given(plans.published()[name]())):
             plan = settle(given, facts(nodes, devices, clip))
-            assert identity(plan) == released(settled.FILE_OF_0_6)[f"{name} {nodes} {devices} {clip}"]
+            assert as_of_0_6(plan) == released(settled.FILE_OF_0_6)[f"{name} {nodes} {devices} {clip}"]
 
 
 @pytest.mark.parametrize("name", names_of_release())
@@ -99,7 +106,8 @@ def test_a_name_is_its_class_without_arguments(name):
         ({"within": 1, "order": "auto"}, 1, "awc"),
         ({"topology": "ring"}, 1, "atc"),
         ({"topology": "ring", "within": "auto"}, 2, "atc"),
-        ({"on_lost_peer": "continue"}, 1, "atc"),
+        ({"on_lost_peer": "continue"}, 1, "awc"),
+        ({"on_lost_peer": "continue", "topology": "ring"}, 1, "atc"),
     ],
 )
 def test_an_option_of_gossip_changes_only_what_it_names(options, within, order, monkeypatch):

@@ -69,6 +69,8 @@ def held(simulation: Simulation) -> list[dict[str, int]]:
             "corrections": sum(size(c.state()) + sum(map(size, c.scratch())) for c in engine.corrections),
             "gradient copy": sum(size(v) for gs in engine.gradients for g in gs for c in g.copies for v in c.views),
         }
+        if engine.replica_step is not None:
+            kept["outer step"] = sum(map(size, engine.replica_step.state_dict()))
         if engine.plan.pools:  # at the end of a round, each tensor has a sum of gradients
             kept["outer optimizer"] += kept["anchors"]
         found.append({name: nbytes for name, nbytes in kept.items() if nbytes})
