@@ -22,7 +22,7 @@ FOUR_BITS = 1
 _SMALLER = 0.85
 """A model uses a rank only if that has at most this share of the bytes of the rung above."""
 _STEPS_EXPONENT = 0.05
-"""Rank ``r`` takes about ``1 + 1 / r`` times the steps of small models. This power of the compression allows for wide ones."""
+"""A low rank ``r`` takes about ``1 + 1 / r`` times the steps of small models. This power of the bytes allows for wide ones."""
 _TIE = 1.04
 """A better codec may have so many times the lowest cost."""
 _LAST_BUCKET = 1 / 8
@@ -91,7 +91,8 @@ class CodecLadder:
         codec = CODECS[rung]
         if not isinstance(codec, LowRank):
             return 1.0
-        return (1 + 1 / codec.rank) * (self.nbytes[FOUR_BITS] / self.nbytes[rung]) ** _STEPS_EXPONENT
+        share = self.nbytes[rung] / self.nbytes[FOUR_BITS]
+        return (1 + (1 - share) / codec.rank) / share**_STEPS_EXPONENT
 
     def _best(self, seconds: Mapping[int, float]) -> int:
         costs = {rung: each * self.more_steps(rung) for rung, each in seconds.items()}

@@ -34,7 +34,7 @@ from lightning_dopt import (
 )
 from lightning_dopt.comm import ProcessGroupWorld, SimulatedWorld, SyncError
 from lightning_dopt.comm.checksum import CHECKSUM_BYTES, digest, digest_each, is_intact, with_checksum
-from lightning_dopt.compress import Factors, Phases, registry
+from lightning_dopt.compress import Adaptive, Factors, Phases, registry
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.forecast import forecast
@@ -222,6 +222,8 @@ def made(name: str) -> Any:
 
 def plan_with(codec: Any) -> Plan:
     """One in which this codec's messages are not summed."""
+    if isinstance(codec, Adaptive):
+        return Plan([Sync(what="gradients", codec=ErrorFeedback(codec))])
     if isinstance(codec, Compressor):
         codec = Difference(codec, 0.3)
     if codec.codes_values:

@@ -6,18 +6,19 @@ from unittest import mock
 import pytest
 import torch
 
+from lightning_dopt import plans
 from lightning_dopt.comm import Ledger
 from lightning_dopt.strategies.base.gain import Gain
 
 MODEL = 1000
 
 
-def line(ranks=4, per_machine=2, leaving=100, shares=None, buffers=0):
+def line(ranks=4, per_machine=2, leaving=100, shares=None, buffers=0, method=plans.gossip):
     """The line after one step of one second, in which each rank has sent so many bytes out of its machine."""
     shares = shares or [0.5] * ranks
     ledger = Ledger()
     world = SimpleNamespace(size=ranks, per_machine=per_machine)
-    engine = SimpleNamespace(world=world, parameters={"weight": torch.zeros(MODEL, dtype=torch.uint8)})
+    engine = SimpleNamespace(world=world, plan=method(), parameters={"weight": torch.zeros(MODEL, dtype=torch.uint8)})
     module = torch.nn.Module()
     module.register_buffer("table", torch.zeros(buffers, dtype=torch.uint8), persistent=False)
     with mock.patch("time.perf_counter", side_effect=[0.0, 1.0]):
@@ -51,3 +52,8 @@ def test_waiting_for_a_slow_rank_does_not_count_for_the_link():
 @pytest.mark.parametrize(("leaving", "share", "is_said"), [(500, 0.01, True), (500, 0.3, False), (100, 0.01, False)])
 def test_it_says_when_ddp_would_have_done(leaving, share, is_said):
     assert ("DDP would have done" in line(leaving=leaving, shares=[share] * 4)) == is_said
+
+
+def test_eight_bits_that_wait_name_the_adaptive_method():
+    assert "adaptive_ddp" in line(method=plans.compressed_ddp)
+    assert "adaptive_ddp" not in line(method=plans.compressed_ddp, shares=[0.1] * 4) + line(method=plans.adaptive_ddp)

@@ -38,10 +38,10 @@ LARGE = square_layers(125_000_000, 2048)
         (8, LARGE, Link(100, 40), 1.0, 50_000, "slow_link", (16, 4, 4)),
         (8, LARGE, Link(400_000, 0.01), 0.25, 50_000, "ddp", ()),
         (8, LARGE, Link(200_000, 0.01), 0.3, 50_000, "ddp", ()),  # the backward pass hides its 35 ms
-        (64, LARGE, Link(1000, 10), 0.5, 20_000, "compressed_ddp", ()),  # local steps may take four times as long
+        (64, LARGE, Link(1000, 10), 0.5, 20_000, "adaptive_ddp", ()),  # local steps may take four times as long
         (4, SMALL, Link(), 0.13, 6000, "ddp", ()),
         (8, LARGE, Link(), 1e-3, 1_000_000, "ddp", ()),
-        (130, SMALL, Link(20, 25), 0.13, 6000, "compressed_ddp", ()),  # local steps: nothing was measured
+        (130, SMALL, Link(20, 25), 0.13, 6000, "adaptive_ddp", ()),  # local steps: nothing was measured
     ],
 )
 def test_known_cases(
@@ -79,7 +79,7 @@ def test_costs_are_those_of_the_forecast() -> None:
     for candidate in choose(4, SMALL, 200, link, 0.13, backward_seconds=0.0, copy_speed=1e30).candidates:
         gradients = "sync_every" not in candidate.options
         plan = in_one_message(candidate.plan) if gradients else candidate.plan
-        period = int(candidate.options.get("sync_every", 1))
+        period = int(candidate.options.get("sync_every", 4 if plan.fits_codec else 1))
         short, long = (forecast(plan, 4, SMALL, rounds * period, link, 0.13) for rounds in (2, 4))
         assert (long.seconds - short.seconds) / (2 * period) == pytest.approx(candidate.seconds_per_step, rel=0.01)
         assert (long.bytes[0] - short.bytes[0]) / (2 * period) == pytest.approx(candidate.bytes_per_step, rel=0.01)
@@ -248,7 +248,7 @@ def test_the_printed_lines_make_the_chosen_plan(tmp_path: Path) -> None:
     kinds: dict[tuple[str, object], Candidate] = {}
     for candidate in chosen.candidates:
         kinds[candidate.method, candidate.options.get("codec")] = candidate
-    assert len(kinds) == 9
+    assert len(kinds) == 10
     for candidate in kinds.values():
         scope: dict[str, Any] = {"dopt": dopt}
         exec(candidate.python, scope)
