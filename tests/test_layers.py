@@ -48,14 +48,14 @@ EXTENSIONS = {
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
 CEILINGS = {
-    "core": 70_180,
+    "core": 70_178,
     "hosted runs": 24_013,
     "tools": 19_567,
     "split models": 16_275,
     "command": 14_240,
     "other research": 13_595,
     "other loops": 4_053,
-    "lists of names": 868,
+    "lists of names": 870,
 }
 """The most lines of each part. To raise one, lower another."""
 ALL_LINES = 162_791

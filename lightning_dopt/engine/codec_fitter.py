@@ -26,9 +26,7 @@ class CodecFitter(SharedTimes):
 
     A virtual clock knows no overlap with the backward pass. There the run takes the rung that real ranks are expected to take.
 
-    Args:
-        builder: Has made the runners.
-        masked: Names of the parameters with masked gradients on this rank.
+    The arguments are those of :class:`~lightning_dopt.engine.link_fitter.LinkFitter`.
     """
 
     def __init__(self, builder: Builder, masked: Collection[str]) -> None:

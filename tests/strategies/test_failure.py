@@ -244,7 +244,7 @@ def test_sigterm_to_rank_0_alone_stops_all(status: int, monkeypatch: pytest.Monk
     """With the status of each version of Lightning, which kills rank 0 if a child of it has any but 0."""
     monkeypatch.setattr(SIGTERMException, "__init__", lambda self: SystemExit.__init__(self, status))
     ended = run(fit(Troubled(terminate, 0, 5), plans.local_sgd(4), 3), 3)
-    assert [e.code for e in ended.values()] == [status, 0, 0]
+    assert [ended[rank].code for rank in range(3)] == [status, 0, 0]
     assert not any(e.errors for e in ended.values())
 
 

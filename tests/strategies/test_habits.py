@@ -29,6 +29,8 @@ CHOSEN = [
     Habits(override="skips", freeze="until_step"),
     Habits(override="skips", freeze="from_epoch", method="slow_link"),
     Habits(loop="manual", accumulate="2", block="no_sync", freeze="in_turn_by_hook", clip="norm"),
+    Habits(bounds="clamped", freeze="until_step", method="slow_link"),
+    Habits(precision="16-mixed", method="rounded factors", layout="2x2"),
 ]
 
 

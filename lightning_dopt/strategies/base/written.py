@@ -85,6 +85,10 @@ class WrittenWeights(Writes):
                 self.protect()
         elif not self.has_begun and not self.engine.step:
             self.synced()
+        elif self.engine.step and not self._steps:
+            # After a resume, the size of a step is unknown, so a clamp in this pass would count as a write.
+            self.compare()
+            self._last = None
 
     def before_update(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         """Return the closure for an optimizer's step. If possible it looks for writes, including those of the forward pass."""
