@@ -25,7 +25,6 @@ class CodecFitter(SharedTimes):
     """Changes the codec of the gradients, on all ranks after the same step. Residuals and warm starts stay.
 
     A virtual clock knows no overlap with the backward pass. There the run takes the rung that real ranks are expected to take.
-
     The arguments are those of :class:`~lightning_dopt.engine.link_fitter.LinkFitter`.
     """
 

@@ -21,12 +21,7 @@ LABEL = "fit_link"
 
 
 class SharedTimes:
-    """Times the steps and the messages of a rank, and finds the maxima over all ranks without waiting for them.
-
-    Args:
-        builder: Has made the runners.
-        labels: The syncs with the messages to time.
-    """
+    """Times a rank's steps and its messages with some ``labels``, and finds the maxima over all ranks without waiting."""
 
     def __init__(self, builder: Builder, labels: Collection[str]) -> None:
         self.builder = builder

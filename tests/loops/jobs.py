@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
+from lightning_dopt.comm import direct
 from tests.support.trainer_tools import Regressor, Trace, adam, flat, regression, sgd, trainer
 
 STEPS = 11
@@ -111,6 +112,7 @@ def collectives():
     with ExitStack() as stack:
         for name in filter(lambda name: hasattr(dist, name), names):
             stack.enter_context(mock.patch.object(dist, name, counted(name, getattr(dist, name))))
+        stack.enter_context(mock.patch.object(direct, "gather", counted("gather", direct.gather)))
         yield calls
 
 

@@ -30,6 +30,7 @@ CHOSEN = [
     Habits(override="skips", freeze="from_epoch", method="slow_link"),
     Habits(loop="manual", accumulate="2", block="no_sync", freeze="in_turn_by_hook", clip="norm"),
     Habits(bounds="clamped", freeze="until_step", method="slow_link"),
+    Habits(freeze="until_epoch", validation="sanity", method="gossip_int8"),
     Habits(precision="16-mixed", method="rounded factors", layout="2x2"),
 ]
 

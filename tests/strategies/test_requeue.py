@@ -24,6 +24,7 @@ from lightning_dopt import (
     DiLoCoStrategy,
     GossipStrategy,
     PipelineStrategy,
+    SlowLinkStrategy,
 )
 from lightning_dopt.processes import stop_signal
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
@@ -33,8 +34,8 @@ STRATEGIES: dict[str, Any] = {
     "gossip": GossipStrategy,
     "short rounds": lambda: DiLoCoStrategy(4),
     "one long round": lambda: DiLoCoStrategy(1000),
-    "one long round with overlap": lambda: DiLoCoStrategy(1000, overlap=2),
-    "short rounds with overlap": lambda: DiLoCoStrategy(4, overlap=2),
+    "one long round with overlap": lambda: SlowLinkStrategy(1000, overlap=2),
+    "short rounds with overlap": lambda: SlowLinkStrategy(4, overlap=2),
 }
 
 

@@ -87,6 +87,10 @@ class Habits(SimpleNamespace):
             self._reset("passes", "block")
         else:
             self._reset("override")
+        if self.loop == "toggled" and self.front == "sparse":
+            self._reset("front")
+        if self.hook == "emptied" and self.clip == "value":
+            self._reset("clip")
         if self.front == "sparse":
             self._reset("clip", "hook", "precision", "freeze", "passes", "override", "views")
             self.optimizer = "sgd"
@@ -115,6 +119,8 @@ class Habits(SimpleNamespace):
             self._reset("zero")
         if keeps_gradients:
             self._reset("views")
+        if self.hook == "filtered" and self.loss == "attack_by_backward":
+            self._reset("hook")
         if self.hook in ("previous", "filtered"):
             self._reset("when")
 

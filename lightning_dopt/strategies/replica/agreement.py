@@ -140,7 +140,9 @@ class Agreement:
         """Start to exchange the place and the flags of each rank."""
         step = self._driver.engine.step
         has_more_batches = not self._driver.trainer.is_last_batch
-        flags = [place.at(step), stop, self.signal.requeues, has_more_batches, self._changes.trained_changed]
+        # The hooks that freeze layers have not yet run in the sanity check of a resumed run.
+        has_changed = self._changes.trained_changed and not self._driver.trainer.sanity_checking
+        flags = [place.at(step), stop, self.signal.requeues, has_more_batches, has_changed]
         pending = self._flags.gather(flags, self._driver.writes, holds_step=place == Place.BATCH)
 
         def wait() -> bool:
