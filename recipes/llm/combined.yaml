@@ -2,7 +2,7 @@
 # Command:   dopt fit -c recipes/llm/combined.yaml
 # Hardware:  CPU, 4 processes of 1 thread each, on two busy cores
 # Wall clock: about 4.5 min (one run)
-# Expected:  val/loss about 2.23, comm/bytes 26 MB
+# Expected:  val/loss about 2.13, comm/bytes 18 MB
 #            comm/bytes counts the messages of training; comm/total_bytes adds the start and the validations
 
 seed_everything: 0

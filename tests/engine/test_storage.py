@@ -117,9 +117,9 @@ def gradients(codec):
 @pytest.mark.parametrize(
     ("plan", "held"),
     [
-        (gradients(ErrorFeedback(Int8())), 1),  # the residual
-        (gradients(ErrorFeedback(LowRank(2))), 1),
-        (plans.diloco(2, codec=Int8()), 3),  # and anchor and momentum
+        (gradients(ErrorFeedback(Int8())), 2),  # the residual, and buckets beside the gradients as under DDP
+        (gradients(ErrorFeedback(LowRank(2))), 2),
+        (plans.diloco(2, codec=Int8()), 3),  # residual, anchor and momentum
         (plans.diloco(2, codec=Int8()).with_options(state_dtype="bfloat16"), 2),
         (plans.sparseloco(2), 2),
     ],

@@ -303,7 +303,7 @@ def test_a_local_step_calls_nothing_in_torch_distributed() -> None:
             name: [bool(calls) for calls in by_step[1:]] for name, by_step in answer.items()
         }  # the first compares modules
         assert said["local_sgd"] == [False, False, True, False, False]
-        assert said["delayed"] == [False, False, True, True, False]
+        assert said["delayed"] == [False, False, True, False, False]
         assert said["gossip"] == [False, False, True, False, False]
         assert all(said["always"])
         assert answer["local_sgd"][3].count("all_reduce") == 2  # a few flags, and the weights
