@@ -36,8 +36,8 @@ _OTHER_LINK, _OTHER_STEP = 1.5, 1.3
 """Factors on the travel and on the step that count as a change, if they show twice in a row."""
 _NOISE = 0.1
 """Differences of travel below this share of a step do not count."""
-_LIFETIME = 256
-"""The other rungs are forgotten after so many measurements, in case that the link has changed unnoticed."""
+_LIFETIME, _FIRST_PROBES = 256, (16, 32, 64, 128)
+"""Ages at which the other rungs are forgotten. The early ones are for links that pass small messages in a burst."""
 
 
 def hops_of(rung: int, machines: int) -> int:
@@ -75,6 +75,7 @@ class CodecLadder:
         """Measurements since the last move, or the last change of the link."""
         self._seen: dict[int, StepTimes] = {}
         self._has_deviated = False
+        self._age = 0
 
     def begin_on(self, rung: int) -> None:
         """Take this rung, or the next better one that the model has."""
@@ -124,15 +125,18 @@ class CodecLadder:
         known = self._seen.get(self.rung)
         deviates = known is not None and (times.is_slower_than(known) or known.is_slower_than(times))
         self.visits += 1
+        self._age += 1
         if deviates and self._has_deviated:
             self._seen = {self.rung: times}
-            self.visits = 1
+            self.visits = self._age = 1
         elif known is None:
             self._seen[self.rung] = times
         elif self.visits == 2:
             self._seen[self.rung] = StepTimes(min(known.step, times.step), min(known.travel, times.travel))
-        elif self.visits % _LIFETIME == 0:
+        elif self._age % _LIFETIME == 0:
             self._seen = {self.rung: known}
+        elif self._age in _FIRST_PROBES and _OTHER_LINK * times.travel < self._travel(self.rung):
+            self._seen = {self.rung: times}
         self._has_deviated = deviates and not self._has_deviated
 
     def _travel(self, rung: int) -> float:
@@ -172,11 +176,10 @@ class CodecLadder:
     def state_dict(self) -> dict[str, Any]:
         """Return the state as plain values."""
         seen = [[rung, *times] for rung, times in self._seen.items()]
-        return {"rung": self.rung, "visits": self.visits, "seen": seen, "has_deviated": self._has_deviated}
+        return {"rung": self.rung, "visits": self.visits, "seen": seen}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from saved state."""
         self.rung = state["rung"]
         self.visits = state["visits"]
         self._seen = {rung: StepTimes(step, travel) for rung, step, travel in state["seen"]}
-        self._has_deviated = state["has_deviated"]

@@ -123,13 +123,15 @@ def test_other_uses_are_refused():
 WIDE = [(768, 768)] * 8
 
 
-def follow(ladder, link, measurements, hides=0.58, factoring=0.0, jitter=0.0):
+def follow(ladder, link, measurements, hides=0.58, factoring=0.0, jitter=0.0, bursts=False):
     """Return the rung after each measurement, on a link on which the model takes so many steps."""
     rungs = []
     draws = random.Random(0)
     for _ in range(measurements):
         travel = 1.5 * link * ladder.nbytes[ladder.rung] / (4 * ladder.nbytes[0])
         step = 1 + max(travel - hides, travel / 5) + factoring * (ladder.rung > FOUR_BITS)
+        if bursts and travel < 1:
+            travel = 0.05
         ladder.observe(StepTimes(*(each * draws.uniform(1, 1 + jitter) for each in (step, travel))))
         rungs.append(ladder.rung)
     return rungs, step
@@ -144,11 +146,12 @@ def test_the_ladder_settles_soon_where_steps_hardly_wait(link, hides, jitter):
     assert 1.03 < step < 1.35
 
 
-def test_it_follows_a_link_down_and_up():
+@pytest.mark.parametrize("bursts", [False, True])
+def test_it_follows_a_link_down_and_up(bursts):
     ladder = CodecLadder(WIDE)
     assert set(follow(ladder, 0.1, 20)[0]) == {0}
-    assert follow(ladder, 32, 12)[1] < 1.25
-    assert follow(ladder, 0.1, 12)[0][-1] == 0
+    assert follow(ladder, 32, 12, bursts=bursts)[1] < 1.25
+    assert follow(ladder, 0.1, 16, bursts=bursts)[0][-1] == 0
 
 
 def test_factors_that_cost_more_time_than_they_save_are_not_kept():

@@ -306,7 +306,7 @@ def test_a_local_step_calls_nothing_in_torch_distributed() -> None:
         assert said["delayed"] == [False, False, True, False, False]
         assert said["gossip"] == [False, False, True, False, False]
         assert all(said["always"])
-        assert answer["local_sgd"][3].count("all_reduce") == 2  # a few flags, and the weights
+        assert answer["local_sgd"][3] == ["all_to_all_single", "all_reduce"]  # a few flags, and the weights
         assert answer["gossip"][3].count("batch_isend_irecv") == 1
 
 

@@ -25,6 +25,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
+from lightning_dopt.comm import direct
 from lightning_dopt.comm.point_to_point import PointToPoint
 
 torch.set_num_threads(1)
@@ -251,6 +252,7 @@ def counted_calls() -> Iterator[list[str]]:
     modules: list[Any] = [dist, dist.distributed_c10d]
     originals = {(m, name): getattr(m, name) for m in modules for name in names if hasattr(m, name)}
     originals[PointToPoint, "post"] = PointToPoint.post
+    originals[direct, "swap"] = direct.swap
 
     def watched(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
