@@ -81,8 +81,8 @@ __all__ = [  # noqa: RUF022  (by family, see FAMILIES)
     "mt_dao",
     "savic",
     "single_merge",
-    "adaptive_ddp",
     "compressed_ddp",
+    "adaptive_ddp",
     "l_greco",
     "powersgd",
     "grass",
@@ -150,7 +150,6 @@ __all__ = [  # noqa: RUF022  (by family, see FAMILIES)
 
 FAMILIES = {
     "slow_link": "local steps, then an average",
-    "adaptive_ddp": "gradients in as few bytes as the link demands",
     "compressed_ddp": "compressed gradients in every step",
     "efficient_adam": "optimizers with small messages in every step",
     "gossip": "gossip: averages with neighbors",
