@@ -1,6 +1,7 @@
 """The four names on several servers of mock GPUs: no race between streams, one order of launches, and no hidden copy."""
 
 import contextlib
+import gc
 import os
 import random
 from unittest import mock
@@ -46,6 +47,9 @@ def watched(place, job, *arguments):
     earlier = len(torch.ops.far.races())
     with recorded() as launches:
         job(place, *arguments)
+    # A Trainer is freed by the garbage collector, and the next allocation finds its races. No later job must get the blame.
+    gc.collect()
+    torch.empty(1, device=DEVICE)
     return torch.ops.far.races()[earlier:], launches
 
 
@@ -153,6 +157,20 @@ def waiting_on_a_third_stream(place):
 def test_a_missing_wait_in_a_fit_is_found(device, job):
     races, _ = faults(device, 2, job)
     assert any("reads" in line for line in races)
+
+
+def freeing_in_a_cycle(place):
+    side = torch.far.Stream()
+    cycle = [torch.ones(8, device=DEVICE)]
+    cycle.append(cycle)
+    side.wait_stream(torch.far.current_stream())
+    with side:
+        cycle[0].sum()
+
+
+def test_a_race_in_garbage_is_blamed_on_the_job_that_left_it(device):
+    assert faults(device, 1, freeing_in_a_cycle)[0]
+    assert faults(device, 1, freeing_early, "wait_stream") == (set(), {})
 
 
 def checking_on_nested_streams(place):
