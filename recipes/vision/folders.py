@@ -121,7 +121,9 @@ def scan(root: Path, rules: Rules) -> Folder:
         ValueError: no such folder, no image with a class, or a table that cannot be used.
     """
     if not root.is_dir():
-        cause = "not a folder, a parquet file or a tar shard" if root.exists() else "no such folder"
+        cause = (
+            "not a folder, a parquet file or a tar shard; unpack other archives" if root.exists() else "no such folder"
+        )
         raise RefusalError(f"--data.path {root}: {cause}")
     files = {_name(file, root): file for file in walk(root)}
     names = [name for name, file in files.items() if is_image(file.suffix)]

@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 
 import numpy as np
+
+from lightning_dopt.errors import RefusalError
 
 from .._common.data_sets import layouts
 from .._common.data_sets.choice import Selection, Source, rows_in_slices
@@ -54,7 +57,8 @@ def scan(found: Selection, options: Options, cache: str | None, rules: folders.R
         folder.doubts.append(f"unused columns: {listed(map(repr, sorted(unused)))} (--data.columns)")
     _join(folder, indexed)
     folder.skip_labels([""], "without a class")
-    folder.refuse_empty(f"{listed((source.file for source in found.sources), 3)}: no usable image")
+    advice = "" if labeled or folder.tables else " in a folder of a class, or in a table (--data.labels)"
+    folder.refuse_empty(f"{listed((source.file for source in found.sources), 3)}: no usable image{advice}")
     return folder
 
 
@@ -65,7 +69,8 @@ def _read_as_folder(folder: Folder, archives: Indexed, rules: folders.Rules) -> 
     others = {index.folder / place: name for _, index in archives for name, place in index.about.others.items()}
     # A table of labels lies within the data's folder, although the images may all lie deeper.
     depth = min([depth, *(others[table.file].count("/") for table in tables_among(list(others), rules.columns))])
-    places = folders.places_of(folder, archives[0][0].file, names, others, rules, depth)
+    with _naming_tables(folder, archives):
+        places = folders.places_of(folder, archives[0][0].file, names, others, rules, depth)
     distinct: dict[layouts.Place, int] = defaultdict(count().__next__)
     numbers = np.fromiter(map(distinct.__getitem__, places), np.int32)
     labels = [label or "" for _, label in distinct]
@@ -77,6 +82,25 @@ def _read_as_folder(folder: Folder, archives: Indexed, rules: folders.Rules) -> 
         index.entries["label"] = own[index.entries["row"] - 1]
         index.about.labels = labels
         index.splits = splits[index.entries["label"]]
+
+
+@contextmanager
+def _naming_tables(folder: Folder, archives: Indexed) -> Iterator[None]:
+    """Let messages name a table by its place in the archive, and not by its copy in the cache."""
+
+    def renamed(message: str) -> str:
+        for source, index in archives:
+            for name, place in index.about.others.items() if str(index.folder) in message else ():
+                message = message.replace(str(index.folder / place), str(source.file / name))
+        return message
+
+    try:
+        yield
+    except RefusalError as error:
+        error.args = (renamed(str(error)),)
+        raise
+    folder.doubts = list(map(renamed, folder.doubts))
+    folder.classes_from = folder.classes_from and renamed(folder.classes_from)
 
 
 def _join(folder: Folder, indexed: Indexed) -> None:

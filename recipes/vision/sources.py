@@ -46,6 +46,8 @@ def shards_of(path: str, wanted: Wanted, uses: Collection[str] | None, began_ear
         return Selection([Source(root / name, name, "test") for name in names])
     with naming(path):
         about = card.of_local(root, names, wanted.config, is_folder)
+        if is_folder:
+            about.compare_counts(root)
         return select(root, about, wanted if uses else everything, is_on_hub=False)
 
 

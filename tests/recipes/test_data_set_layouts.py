@@ -162,6 +162,47 @@ def test_the_info_of_timm_names_splits_and_shards(capsys) -> None:
 
 
 @pytest.mark.parametrize(
+    ("listed", "classes"),
+    [("zebra\r\nant\r\nmole", ["zebra", "ant", "mole"]), ("bat\nant\nbat\n", None), ("a\n\nb\n", None)],
+)
+def test_the_text_files_of_clip_benchmark_name_classes_and_shards(listed: str, classes: list | None, capsys) -> None:
+    Path("set/train").mkdir()
+    members = {}
+    for k, (_, content) in enumerate(IMAGES[:3]):
+        members |= {f"s{k}.png": content, f"s{k}.cls": str(2 - k).encode()}
+    write_tar(Path("set/train/0.tar"), members)
+    Path("set/train/nshards.txt").write_text("2\n")
+    Path("set/classnames.txt").write_bytes(listed.encode())
+    data = read()
+    assert data.classes == [image.label for image in data.splits["train"]][::-1] == (classes or ["0", "1", "2"])
+    said = capsys.readouterr().err
+    assert "missing: train/1.tar" in said
+    assert ("classnames.txt" in said) == (classes is None)
+
+
+def test_messages_name_a_table_by_its_archive(capsys) -> None:
+    images = {f"{k}.png": content for k, (_, content) in enumerate(IMAGES[:2])}
+    write_tar(Path("good.tar"), images | {"labels.csv": b"file,label,size\n0.png,cat,1\n1.png,dog,2\n"})
+    write_tar(Path("bad.tar"), images | {"labels.csv": b"file,label\n0.png,cat\n1.png\n"})
+    read("good.tar")
+    assert f"{Path('good.tar/labels.csv')}: unused columns" in capsys.readouterr().err
+    with pytest.raises(ValueError, match=r"^bad\.tar.labels\.csv, line 3"):
+        read("bad.tar")
+
+
+def test_a_zip_file_and_a_table_next_to_an_archive_get_advice_that_works() -> None:
+    write_tar(Path("set/train.tar"), {f"train/{k}.png": content for k, (_, content) in enumerate(IMAGES[:2])})
+    Path("set/train.csv").write_text("image,label\n0.png,cat\n1.png,dog\n")
+    with pytest.raises(ValueError, match=r"--data\.labels"):
+        read()
+    assert numbers(labels="set/train.csv") == [[0, 1], []]
+    with pytest.raises(ValueError, match="unpack"):
+        read(shutil.make_archive("photos", "zip", "set"))
+    shutil.unpack_archive("photos.zip", "photos")
+    assert numbers("photos", labels="photos/train.csv") == [[0, 1], []]
+
+
+@pytest.mark.parametrize(
     ("names", "missing"),
     [
         ("a-00-of-03-f3.parquet a-01-of-03-9c.parquet", "a-02-of-03"),

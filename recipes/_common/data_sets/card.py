@@ -1,4 +1,4 @@
-"""What a data set says about itself, in the header of its ``README.md`` or in the ``_info.json`` of timm."""
+"""What a data set says about itself, in its ``README.md``, timm's ``_info.json``, or the text files of CLIP Benchmark."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import json
 import os
 import posixpath
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -17,10 +18,11 @@ from fsspec.utils import glob_translate
 from lightning_dopt.files import first_line, read_bytes, read_text
 
 from ..errors import InputError
+from ..labels import label_name
 from ..splits import split_of
 from ..wording import listed
 
-FILES = ("README.md", "_info.json", "info.json")
+FILES = ("README.md", "_info.json", "info.json", "classnames.txt")
 _RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
 
 
@@ -60,6 +62,8 @@ class Card:
             try:
                 if name == "README.md":
                     self._read_header(file)
+                elif name == "classnames.txt":
+                    self._read_class_names(file)
                 elif not self.splits:
                     self._read_info(file)
             except InputError:
@@ -120,6 +124,34 @@ class Card:
             if not about.get("alt_label"):  # such a split has the files of another one
                 patterns[split] = [name for each in _as_list(about["filenames"]) for name in expanded(each)]
         self._declare(patterns)
+
+    def _read_class_names(self, file: Path) -> None:
+        """Each line names the class with its number in the ``.cls`` files."""
+        if not any(name.endswith(".tar") for name in self.names):
+            return
+        names = [line.strip() for line in read_text(file).rstrip().splitlines()]
+        counts = Counter(map(label_name, names))
+        # Two of ImageNet's classes are "missile" there, and must not become one.
+        if unclear := [repr(name) for name, count in counts.items() if count > 1 or not name]:
+            self.doubts.append(
+                f"{file} has the empty or repeated name(s) {listed(unclear)}; classes keep their numbers"
+            )
+        elif names:
+            self.classes.setdefault("cls", names)
+
+    def compare_counts(self, root: Path) -> None:
+        """Note the shards that are missing from a local folder whose ``nshards.txt`` counts them."""
+        present = set(self.names)
+        for folder in sorted({posixpath.dirname(name) for name in present}):
+            file = root / folder / "nshards.txt"
+            if not file.is_file():
+                continue
+            count = read_text(file).strip()
+            if not count.isdecimal():
+                self.doubts.append(f"{file} is not a number; missing shards may go unnoticed")
+                continue
+            expected = (posixpath.join(folder, f"{number}.tar") for number in range(int(count)))
+            self.missing += [name for name in expected if name not in present]
 
     def _declare(self, patterns: Mapping[str, list[str]]) -> None:
         self.splits = {split: files for split, own in patterns.items() if (files := self._matching(own))}
