@@ -94,7 +94,7 @@ def filled(text: str) -> str:
 
 def pages() -> list[Path]:
     """Return all pages that may hold tables."""
-    return [DOCS.parent / "README.md", DOCS.parent / "CHANGELOG.md", *sorted(DOCS.rglob("*.md"))]
+    return [DOCS.parent / "README.md", *sorted(DOCS.parent.glob("CHANGELOG*.md")), *sorted(DOCS.rglob("*.md"))]
 
 
 def write(paths: Sequence[Path] = ()) -> None:

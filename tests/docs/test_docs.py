@@ -177,7 +177,7 @@ def test_users_meet_no_commit_as_a_version() -> None:
 
 
 def test_each_release_has_a_date_and_begins_with_whom_its_corrections_affect() -> None:
-    releases = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1:]
+    releases = [each for page in ROOT.glob("CHANGELOG*.md") for each in page.read_text().split("\n## ")[1:]]
     assert releases
     for release in releases:
         if release.startswith("Unreleased"):
