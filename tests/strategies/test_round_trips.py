@@ -54,10 +54,13 @@ def test_ordinary_steps_wait_for_no_round_trip(devices, tmp_path):
             flags = [wait for wait in trips.waits if wait.kind.startswith("alltoall") and wait.started in ORDINARY]
             assert {wait.hidden_by for wait in flags} == {2}
         # Neighbors agree with all others before every 32nd step.
-        assert fit(trips, "gossip") == {1: {LOGGED: 3, 31: 1}, 2: {LOGGED: 3}}[devices]
+        for name in ("gossip", "fast_gossip"):
+            assert fit(trips, name) == {1: {LOGGED: 3, 31: 1}, 2: {LOGGED: 3}}[devices], name
         # Gradients cannot be hidden. They take two phases between four machines and one between two, and flags go with them.
-        of_gradients = fit(trips, "compressed_ddp", logs_until=0)
-        assert max(count for step, count in of_gradients.items() if step not in (16, 32)) <= {1: 9, 2: 4}[devices]
+        for name in ("compressed_ddp", "adaptive_ddp"):
+            of_gradients = fit(trips, name, logs_until=0)
+            most = max(count for step, count in of_gradients.items() if step not in (16, 32))
+            assert most <= {1: 9, 2: 4}[devices], name
 
     on_ranks(job, 4, timeout=250)
 
