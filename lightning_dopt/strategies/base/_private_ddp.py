@@ -12,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from lightning_dopt._utils.patch import ignore, patch, patched
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.strategies.base.ddp_options import BUFFERS, NEEDLESS
 
 _IGNORED = "_ddp_params_and_buffers_to_ignore"
 _ADVICE = {
@@ -39,7 +40,7 @@ def explain(error: BaseException, module: nn.Module | None) -> None:
     """Add advice to the error of a script that has asked the module for another part of the wrapper."""
     if not isinstance(error, AttributeError) or error.obj is not module or error.name is None:
         return
-    if error.name in _ADVICE or error.name in vars(DistributedDataParallel):
+    if error.name in (*_ADVICE, *vars(DistributedDataParallel), *NEEDLESS, *BUFFERS, "require_forward_param_sync"):
         advice = _ADVICE.get(error.name, "remove its use")
         error.args = (f"{error}: trainer.model is the module itself, without DDP's wrapper; {advice}",)
 
@@ -61,6 +62,9 @@ def check_module(module: nn.Module, keeps_buffers: bool, shares_gradients: bool)
             raise RefusalError(
                 f"{name!r} is updated within backward, before its gradient is averaged; step it afterwards"
             )
+    for name in BUFFERS:
+        if vars(module).get(name) is False:
+            rank_zero_warn(f"trainer.model.{name} = False: has no effect; give the strategy buffers='local'")
     shared = sorted(names.intersection(dict(module.named_buffers())))
     if shared and not keeps_buffers:
         rank_zero_warn(

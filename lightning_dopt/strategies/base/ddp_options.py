@@ -24,24 +24,20 @@ NEEDLESS = (
 )
 """These tune DDP's wrapper around the module. They do not change its result, so any value is accepted."""
 
-_BUFFERS = ("broadcast_buffers", "forward_sync_buffers")
+BUFFERS = ("broadcast_buffers", "forward_sync_buffers")
 _HOOK = "hooks belong to DDP's wrapper; compress with a codec, as in CompressedDDPStrategy(codec='fp16') or strategy='powersgd'"
 _GROUPS = "the strategy makes its own process groups; remove it"
 REFUSED: dict[str, tuple[Any, str]] = {
-    "ddp_comm_hook": (None, _HOOK),
-    "ddp_comm_state": (None, _HOOK),
-    "ddp_comm_wrapper": (None, _HOOK),
+    **dict.fromkeys(("ddp_comm_hook", "ddp_comm_state", "ddp_comm_wrapper"), (None, _HOOK)),
     "model_averaging_period": (
         None,
         "the plan says when ranks average; use ReplicaStrategy(plans.post_local_sgd(...))",
     ),
     "init_sync": (True, "all ranks must start from equal weights, and equal ones are not sent; remove it"),
-    "process_group": (None, _GROUPS),
-    "device_mesh": (None, _GROUPS),
-    "process_group_backend": (None, _GROUPS),
+    **dict.fromkeys(("process_group", "device_mesh", "process_group_backend"), (None, _GROUPS)),
     "mixed_precision": (None, "belongs to DDP's wrapper; use Trainer(precision='bf16-mixed')"),
     "start_method": ("popen", "this strategy starts each rank as a script; remove it"),
-    **dict.fromkeys(_BUFFERS, (True, "this strategy has no rank with buffers of its own; remove it")),
+    **dict.fromkeys(BUFFERS, (True, "this strategy has no rank with buffers of its own; remove it")),
 }
 """Where a strategy lacks one of these: the value that asks for nothing, and the reason to refuse others."""
 
@@ -68,7 +64,7 @@ def translated(owner: str, known: Collection[str], options: Mapping[str, Any]) -
             continue
         if name in known or name not in (*NEEDLESS, *REFUSED):
             kept[name] = value
-        elif name in _BUFFERS and value is False and "buffers" in known:
+        elif name in BUFFERS and value is False and "buffers" in known:
             kept.setdefault("buffers", "local")
         elif name in REFUSED:
             harmless, reason = REFUSED[name]
