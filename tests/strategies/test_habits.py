@@ -1,5 +1,6 @@
 """Whatever a module does with its gradients or asks of DDP's wrapper, it gets DDP's result. ``make sweeps`` draws more."""
 
+from contextlib import nullcontext
 from pathlib import Path
 from unittest import mock
 
@@ -32,6 +33,10 @@ CHOSEN = [
     Habits(bounds="clamped", freeze="until_step", method="slow_link"),
     Habits(freeze="until_epoch", validation="sanity", method="gossip_int8"),
     Habits(precision="16-mixed", method="rounded factors", layout="2x2"),
+    Habits(loop="actor_critic", update="losses_first", aside="probe", precision="16-mixed", method="powersgd"),
+    Habits(loop="toggled", update="toggled_pass", aside="gathered", method="pooled"),
+    Habits(aside="unoptimized", precision="16-mixed"),
+    Habits(aside="unoptimized", precision="16-mixed", loop="manual"),
 ]
 
 
@@ -262,9 +267,25 @@ def test_ignored_tensors_stay_with_their_rank(tmp_path):
     on_ranks(job, timeout=200)
 
 
+def test_switching_off_the_broadcast_of_buffers_on_the_wrapper_gets_a_warning():
+    def job(rank):
+        module = Regressor()
+        module.on_fit_start = lambda: setattr(module.trainer.model, "broadcast_buffers", False)
+        with pytest.warns(UserWarning, match="broadcast_buffers") if rank == 0 else nullcontext():
+            fit(module, "compressed_ddp", max_epochs=1)
+
+    on_ranks(job)
+
+
 def unwraps():
     module = Regressor()
     module.on_train_start = lambda: module.trainer.model.module
+    return module
+
+
+def reads_an_option():
+    module = Regressor()
+    module.on_train_start = lambda: module.trainer.model.find_unused_parameters
     return module
 
 
@@ -278,6 +299,7 @@ def steps_in_backward():
     ("make", "error", "words"),
     [
         (unwraps, AttributeError, "trainer.lightning_module"),
+        (reads_an_option, AttributeError, "without DDP's wrapper"),
         (steps_in_backward, ValueError, "within backward"),
         (lambda: WithOwnTensors(["net.0.bias"]), ValueError, "_ddp_params_and_buffers_to_ignore"),
     ],

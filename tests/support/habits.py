@@ -41,6 +41,8 @@ AXES = {
     "accumulate": (0.55, "1 2 3"),
     "clip": (0.65, "none norm norm value"),
     "validation": (0.5, "none epoch within sanity"),
+    "aside": (0.75, "none balanced gathered momentum without_grad unoptimized probe"),
+    "update": (0.6, "once repeated cleared_after own_clip critic losses_first toggled_pass left_out"),
 }
 """For each axis, the chance of its first choice, which is the plainest, and all choices."""
 PLAIN = {axis: choices.split()[0] for axis, (_, choices) in AXES.items()}
@@ -72,7 +74,9 @@ class Habits(SimpleNamespace):
 
     @property
     def has_unused(self):
-        return self.branch != "none" or self.freeze not in ("none", "always") or self.loop == "toggled"
+        has_turns = self.loop == "toggled" or self.update in ("losses_first", "toggled_pass")
+        has_pauses = self.freeze not in ("none", "always") or self.aside == "without_grad"
+        return self.branch != "none" or has_turns or has_pauses
 
     @property
     def needs_static_graph(self):
@@ -83,6 +87,37 @@ class Habits(SimpleNamespace):
 
     def make_possible(self):
         """Take back choices that DDP cannot run, or that Lightning cannot resume, together."""
+        # These two axes give way to all others, and come last.
+        added = {"aside": self.aside, "update": self.update}
+        self._reset(*added)
+        self._fit_loop()
+        for axis, choice in added.items():
+            if self._allows(choice):
+                setattr(self, axis, choice)
+
+    def _allows(self, choice):
+        is_automatic = self.loop == "automatic"
+        steps_each_batch = self.accumulate == "1"
+        has_lightnings_step = is_automatic and self.override in ("none", "own_backward")
+        may_leave_unused = self.recompute != "reentrant" and self.zero == "none" and self.front != "sparse"
+        has_two = self.loop in ("two_optimizers", "toggled", "actor_critic") and self.turns == "all"
+        has_plain_turns = has_two and steps_each_batch and self.passes == "one" and may_leave_unused
+        return {
+            "without_grad": may_leave_unused and self.loop != "toggled",
+            # Nothing clears the gradient of such a weight, and only checkpoints of manual optimization have it.
+            "unoptimized": self.override == "none" and self.passes != "sharpness" and self.loop != "toggled",
+            "probe": steps_each_batch and not self.needs_static_graph,
+            "repeated": has_lightnings_step and steps_each_batch,
+            "cleared_after": has_lightnings_step,
+            "own_clip": self.front != "sparse" and self.precision != "16-mixed",
+            "critic": has_two and steps_each_batch,
+            "losses_first": has_plain_turns,
+            "toggled_pass": has_plain_turns and self.freeze == "none" and self.aside in ("none", "gathered"),
+            # With three batches in a step, only the spike would remain.
+            "left_out": not is_automatic and self.accumulate != "3",
+        }.get(choice, True)
+
+    def _fit_loop(self):
         if self.loop == "automatic":
             self._reset("passes", "block")
         else:
@@ -160,6 +195,8 @@ class Network(LightningModule):
         self.blocks = nn.ModuleList(Block(habits, width, dropout) for _ in range(2))
         self.side = nn.Linear(width, width) if habits.branch != "none" else None
         self.head = nn.Linear(width, CLASSES)
+        if habits.aside == "momentum":
+            self.key = copy.deepcopy(self.blocks[1].up).requires_grad_(False)
         if habits.buffer == "teacher":
             self.teacher = copy.deepcopy(self.head).requires_grad_(False)
         elif habits.buffer != "none":
@@ -214,7 +251,8 @@ class Network(LightningModule):
     def loss(self, batch, index, factor=1.0):
         x, labels = batch
         kind = self.habits.loss
-        hidden = factor * self.embed(x)
+        with torch.set_grad_enabled(self.habits.aside != "without_grad" or not self.current_epoch):
+            hidden = factor * self.embed(x)
         if kind.startswith("attack"):
             shift = torch.zeros_like(hidden, requires_grad=True)
             attacked = self.score(hidden.detach() + shift, labels, index)
@@ -228,8 +266,21 @@ class Network(LightningModule):
             loss = loss + torch.autograd.grad(loss, hidden, create_graph=True)[0].float().square().sum()
         if kind == "two_views":
             loss = (loss + self.score(0.9 * hidden, labels, index)) / 2
+        loss = loss + self._further_loss(loss, hidden)
         has_spikes = self.habits.precision == "16-mixed" or self.habits.override == "skips"
         return loss * 1e6 if has_spikes and (index, self.global_rank) == (BATCHES - 1, 1) else loss
+
+    def _further_loss(self, loss, hidden):
+        kind = self.habits.aside
+        if kind == "balanced" and self.head.bias.requires_grad:
+            (gradient,) = torch.autograd.grad(loss, self.head.bias, retain_graph=True)
+            return gradient.float().norm() * self.head.bias.float().square().sum()
+        if kind == "gathered":
+            of_all_ranks = self.all_gather(hidden.float(), sync_grads=True).flatten(0, 1)
+            return 0.1 * (hidden.float() @ of_all_ranks.T).float().logsumexp(1).mean()
+        if kind == "momentum":
+            return self.key(hidden).float().square().mean()
+        return 0
 
     def validation_step(self, batch, index):
         self.log("val_loss", self.score(self.embed(batch[0]), batch[1], 0), sync_dist=True)
@@ -249,6 +300,8 @@ class Automatic(Network):
 
     def configure_optimizers(self):
         weights = [p for p in self.parameters() if p.requires_grad]
+        if self.habits.aside == "unoptimized":
+            weights = [p for p in weights if p is not self.blocks[1].up.weight]
         parts = [weights]
         if self.habits.loop in ("two_optimizers", "toggled", "actor_critic"):
             parts = [weights[: len(weights) // 2], weights[len(weights) // 2 :]]
@@ -277,12 +330,20 @@ class Automatic(Network):
 
     def on_train_epoch_start(self):
         self.earlier = {}
+        self.limit = 0.2
         if self.habits.freeze in ("from_epoch", "until_epoch"):
             self.blocks[0].requires_grad_((self.current_epoch > 0) == (self.habits.freeze == "until_epoch"))
 
     def on_train_batch_start(self, batch, index):
         if self.habits.freeze == "in_turn_by_hook":
             self.blocks[0].requires_grad_(index % 2 == 0)
+
+    def on_train_batch_end(self, *_):
+        super().on_train_batch_end()
+        if self.habits.aside == "probe" and self.global_rank == 0:
+            layer = self.blocks[1].up
+            layer(torch.ones_like(layer.weight, requires_grad=True)).sum().backward()
+            self.zero_grad(set_to_none=self.habits.zero == "none")
 
     def training_step(self, batch, index):
         done = BATCHES * self.current_epoch + index
@@ -296,6 +357,8 @@ class Automatic(Network):
                     group["lr"] = 0.003 * min(1, done / 4)
         if self.habits.bounds == "clamped":
             self.blocks[1].up.weight.data.clamp_(-0.2, 0.2)
+        if self.habits.aside == "momentum":
+            self.key.weight.data = 0.8 * self.key.weight.data + 0.2 * self.blocks[1].up.weight.data
         self.index = index
         return self.train_on(batch, index)
 
@@ -305,6 +368,13 @@ class Automatic(Network):
     def optimizer_zero_grad(self, epoch, index, optimizer):
         optimizer.zero_grad(set_to_none=self.habits.zero == "none")
 
+    def _clip_by_history(self, optimizer):
+        gradients = [p.grad for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
+        norm = sum(float(gradient.float().square().sum()) for gradient in gradients) ** 0.5
+        if gradients:
+            self.trainer.precision_plugin.clip_grad_by_norm(optimizer, self.limit)
+        self.limit = 0.5 * self.limit + 0.25 * min(norm, 1)
+
     def on_after_backward(self):
         if self.habits.when == "after_backward":
             self._change_gradients(self.parameters())
@@ -313,6 +383,8 @@ class Automatic(Network):
         weights = [p for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
         if weights and not self.automatic_optimization and self.habits.clip != "none":
             (nn.utils.clip_grad_norm_ if self.habits.clip == "norm" else nn.utils.clip_grad_value_)(weights, 0.2)
+        if self.habits.update == "own_clip" and not self.automatic_optimization:
+            self._clip_by_history(optimizer)
         if self.habits.when == "before_step":
             self._change_gradients(weights)
 
@@ -351,6 +423,23 @@ class OwnBackward(Automatic):
         (0.5 * loss).backward(retain_graph=True)
 
 
+class Repeated:
+    def optimizer_step(self, *arguments):
+        for _ in range(2):
+            super().optimizer_step(*arguments)
+
+
+class ClearedAfter:
+    def optimizer_step(self, epoch, index, optimizer, closure):
+        super().optimizer_step(epoch, index, optimizer, closure)
+        optimizer.zero_grad(set_to_none=self.habits.zero == "none")
+
+
+class OwnClip:
+    def configure_gradient_clipping(self, optimizer, **_):
+        self._clip_by_history(optimizer)
+
+
 class Manual(Automatic):
     def __init__(self, habits, dropout):
         super().__init__(habits, dropout)
@@ -361,13 +450,18 @@ class Manual(Automatic):
         optimizers = self.optimizers(use_pl_optimizer=habits.loop != "raw")
         optimizers = optimizers if isinstance(optimizers, list) else [optimizers]
         is_last = index + 1 == BATCHES
+        if habits.update == "left_out" and index == 2:
+            return
         if (index + 1) % int(habits.accumulate) and not is_last:
             with self._blocked(optimizers[0]):
                 self._passes(batch, index)
             return
         if habits.turns == "by_batch":
             optimizers = [optimizers[index % 2]]
-        self._steps(optimizers, lambda: self._passes(batch, index))
+        if habits.update in ("critic", "losses_first", "toggled_pass"):
+            self._turns(*optimizers, batch, index)
+        else:
+            self._steps(optimizers, lambda: self._passes(batch, index))
         if habits.schedule == "one_cycle" or is_last:
             for config in self.trainer.lr_scheduler_configs:
                 config.scheduler.step()
@@ -400,6 +494,27 @@ class Manual(Automatic):
             passes()
             for optimizer in optimizers:
                 self._update(optimizer)
+
+    def _turns(self, first, second, batch, index):
+        kind = self.habits.update
+        if kind == "critic":
+            has_begun = self.current_epoch or index > 1
+            for optimizer in (second, second, first) if has_begun else (second, second):
+                optimizer.zero_grad()
+                self._passes(batch, index)
+                optimizer.step()
+        elif kind == "losses_first":
+            own_loss = cross_entropy(self.head.bias.float().expand(len(batch[1]), -1), batch[1])
+            for optimizer, loss in ((first, self.loss(batch, index)), (second, own_loss)):
+                optimizer.zero_grad()
+                self.manual_backward(loss)
+                optimizer.step()
+        else:
+            optimizer = (first, second)[index % 2 if self.current_epoch else 0]
+            optimizer.zero_grad()
+            with optimizer.toggle_model():
+                self._passes(batch, index)
+            optimizer.step()
 
     def _update(self, optimizer, **options):
         if self.habits.loop == "raw":
@@ -443,6 +558,10 @@ class Manual(Automatic):
 def module_with(habits, dropout=0.0):
     torch.manual_seed(0)
     kinds = {"none": Automatic, "closure_first": ClosureFirst, "skips": ClosureFirst, "own_backward": OwnBackward}
-    module = (kinds[habits.override] if habits.loop == "automatic" else Manual)(habits, dropout)
+    kind = kinds[habits.override] if habits.loop == "automatic" else Manual
+    mixin = {"repeated": Repeated, "cleared_after": ClearedAfter, "own_clip": OwnClip}.get(habits.update)
+    if mixin and habits.loop == "automatic":
+        kind = type(kind.__name__, (mixin, kind), {})
+    module = kind(habits, dropout)
     # Lightning would load a checkpoint into float32 first.
     return module.double() if habits.precision == "64-true" else module
