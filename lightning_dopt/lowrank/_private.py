@@ -49,13 +49,6 @@ def after_backward(call: Callable[[], None]) -> None:
     torch.autograd.Variable._execution_engine.queue_callback(call)
 
 
-def is_eager(x: Tensor) -> bool:
-    """Return whether a tensor is an ordinary one, and neither a compiler nor ``torch.func`` or forward mode follows it."""
-    if torch.compiler.is_compiling() or torch.jit.is_tracing() or type(x) is not Tensor:  # type: ignore[attr-defined, no-untyped-call]
-        return False
-    return not torch._C._are_functorch_transforms_active() and torch.autograd.forward_ad._current_level < 0
-
-
 def with_tensors(layer: nn.Module, state: dict[str, Any], prefix: str) -> nn.Module:
     """Return a shallow copy of a low-rank layer and its parts, with the tensors of a state dict."""
     twin = object.__new__(type(layer))

@@ -9,14 +9,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from lightning_dopt.lowrank import _private
 from lightning_dopt.lowrank.cola_sltrain import SparseLinear, whole_matrix
 from lightning_dopt.lowrank.method import Method
 
 THIN_FROM = 256
 """The smaller side of a layer from which on thin products save more time than selecting the inputs takes."""
-FUSED_FROM = 256
-"""The rows of an input from which on :class:`_AddDiagonal` is as fast as autograd, which needs more memory."""
 
 
 class Diagonal(Method):
@@ -71,49 +68,12 @@ class DiagonalLinear(SparseLinear):
             return functional.linear(x, whole_matrix(self.a, self.b, self.values, self.support, 1.0), self.bias)
         if min(self.in_features, self.out_features) < THIN_FROM:
             return functional.linear(x, whole_matrix(self.a, self.b, self.values, self.support, 1.0), self.bias)
-        columns = self.support % self.in_features
-        if _private.is_eager(x) and x.shape[:-1].numel() >= FUSED_FROM:
-            rows = x.flatten(0, -2)
-            y = functional.linear(functional.linear(rows, self.a), self.b, self.bias)
-            y = _AddDiagonal.apply(y, rows.to(y.dtype), self.values.to(y.dtype), columns)
-            return y.view(*x.shape[:-1], -1)
         y = functional.linear(functional.linear(x, self.a), self.b, self.bias)
-        direct = x.to(y.dtype).gather(-1, columns.expand(*x.shape[:-1], -1)) * self.values.to(y.dtype)
+        columns = (self.support % self.in_features).expand(*x.shape[:-1], -1)
+        direct = x.to(y.dtype).gather(-1, columns) * self.values.to(y.dtype)
         for part in torch.split(direct, self.out_features, -1):
             y = y + part
         return y
-
-
-class _AddDiagonal(torch.autograd.Function):
-    """``y + x S^T`` without storing the selected inputs. Indices have 32 bits, with which a CPU selects faster."""
-
-    @staticmethod
-    def forward(ctx: Any, y: Tensor, x: Tensor, values: Tensor, columns: Tensor) -> Tensor:
-        ctx.save_for_backward(x, values, columns)
-        for own, sources in zip(values.view(-1, y.shape[1]), columns.int().view(-1, y.shape[1]), strict=True):
-            selected = x.index_select(1, sources)
-            y = torch.addcmul(y, selected, own, out=selected)  # selective checkpointing may have stored `y`
-        return y
-
-    @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        x, values, columns = ctx.saved_tensors
-        grad_x, grad_values = grad.new_zeros(x.shape), grad.new_zeros(values.shape)
-        rest = torch.arange(len(columns), device=columns.device)
-        # A round with one connection of each input needs no scatter. On another device, the check would wait for it.
-        while columns.is_cpu and len(rest):
-            places = rest.new_full(x.shape[1:], -1).scatter_(0, columns[rest], rest)
-            if places.min() < 0:
-                break
-            arriving = grad.index_select(1, places.int() % grad.shape[1])
-            grad_x.addcmul_(arriving, values[places])
-            grad_values[places] = (arriving * x).sum(0)
-            rest = rest[places[columns[rest]] != rest]
-        if len(rest):
-            arriving = grad.index_select(1, rest.int() % grad.shape[1])
-            grad_x.index_add_(1, columns[rest], arriving * values[rest])
-            grad_values[rest] = (arriving * x.index_select(1, columns[rest].int())).sum(0)
-        return grad, grad_x, grad_values, None
 
 
 def _draw_orthogonal(factor: Any, singular_value: float) -> None:
