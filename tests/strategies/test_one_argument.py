@@ -61,6 +61,7 @@ def test_buffers_that_ddp_would_not_broadcast_stay_local():
 
     assert Custom(broadcast_buffers=False).buffer_policy == "local"
     assert Custom(broadcast_buffers=True).buffer_policy == "average"
+    assert Custom(broadcast_buffers=False, forward_sync_buffers=True).buffer_policy == "average"
 
 
 @pytest.mark.slow

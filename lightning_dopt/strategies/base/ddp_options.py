@@ -60,7 +60,8 @@ def translated(owner: str, known: Collection[str], options: Mapping[str, Any]) -
     """
     kept: dict[str, Any] = {}
     for name, value in options.items():
-        if name == "timeout" and value is None:
+        is_overruled = name == "broadcast_buffers" and options.get("forward_sync_buffers") is not None  # as in torch
+        if is_overruled or (name == "timeout" and value is None):
             continue
         if name in known or name not in (*NEEDLESS, *REFUSED):
             kept[name] = value

@@ -97,7 +97,6 @@ class BackwardPasses:
         self._groups = [_Group([parameters[name] for name in names]) for names in driver.engine.groups]
         held = {p for optimizer in driver.index.optimizers for p in parameters_of(optimizer)}
         self._unheld = [p for p in parameters.values() if p not in held]
-        self._follows_step = True
         self._hooks = ExitStack()
         if self._averages_early and not driver.automatic:
             for group in self._groups:
@@ -116,12 +115,10 @@ class BackwardPasses:
         self._freezing.look()
         if driver.idle:
             return
-        if self._follows_step:
-            self._follows_step = False
-            # No optimizer clears these gradients. Under DDP, an overflow that stays in them stops no later step.
-            for parameter in self._unheld:
-                if parameter.grad is not None and not parameter.grad.is_sparse:
-                    parameter.grad.data.nan_to_num_(0.0, 0.0, 0.0)
+        # No optimizer clears these gradients. Under DDP, an overflow that stays in them stops no later step.
+        for parameter in self._unheld:
+            if parameter.grad is not None and not parameter.grad.is_sparse:
+                parameter.grad.data.nan_to_num_(0.0, 0.0, 0.0)
         for index, group in enumerate(self._groups):
             group.is_reached = False
             if not group.witness.is_unchanged:
@@ -223,7 +220,6 @@ class BackwardPasses:
             driver.watch_gradients(position, with_scale=driver.automatic)
             driver.sync_gradients(position)
         self._average_strays()
-        self._follows_step = True
         self._stepping = None
         self._is_open = False
         group.was_sent = False
