@@ -107,10 +107,14 @@ FRAGILE = $(call files,trainer_strategies trainer_checkpoints gradient_buckets h
 check: lint  ## linters, types, and tests that start no processes: about a minute
 	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -q -m "not slow" $(PARALLEL) $(QUICK)
 
+# The list names the recipes from before mypy read any. Add none to it.
+TYPED_RECIPES = $(filter-out $(shell cat tests/untyped_recipes.txt),$(shell find recipes -name '*.py'))
+
 lint: $(NEEDS)lint
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
+	$(BIN)/mypy $(TYPED_RECIPES)
 	PYRIGHT_PYTHON_IGNORE_WARNINGS=1 $(BIN)/pyright --pythonpath $(BIN)/python tests/editor/script.py
 
 bench: $(NEEDS)recipes  ## step times and bytes beside DDP's, also behind 100 and 20 Mbit/s; gossip from 4 to 16 ranks; compressors, PowerSGD, budgets

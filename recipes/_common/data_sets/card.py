@@ -159,7 +159,7 @@ class Card:
         self.missing = [pattern for pattern in wanted if not self._matching([pattern])]
 
     def _matching(self, patterns: Sequence[str]) -> list[str]:
-        found = []
+        found: list[str] = []
         for pattern in patterns:
             if glob.has_magic(pattern):
                 found += filter(re.compile(glob_translate(pattern)).match, self.names)

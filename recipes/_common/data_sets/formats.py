@@ -105,8 +105,9 @@ def decompress(file: Path, copy: Path) -> None:
         with blaming(file), file.open("rb") as stream, partial.open("wb") as target:
             if format_of(file) == "tar":
                 with tarfile.open(fileobj=stream) as archive:
-                    archive.fileobj.seek(0)
-                    shutil.copyfileobj(archive.fileobj, target)
+                    unpacked: Any = archive.fileobj
+                    unpacked.seek(0)
+                    shutil.copyfileobj(unpacked, target)
             else:
                 schema, batches = _batches(file, stream)
                 if format_of(file) == "arrow":
