@@ -1,4 +1,4 @@
-"""``python -m benchmarks.same_loss``: the time to the same loss on four machines, for each method and link.
+"""``python -m benchmarks.same_loss``: the time to the same loss, for each method and link.
 
 It trains the settings that ``docs/_data/results/same_loss.json`` lacks, and then draws the tables and the figure.
 ``DOPT_BENCHMARK_DATA`` names the folder of the data; see ``docs/measurements/index.md``.
@@ -11,11 +11,9 @@ import itertools
 
 import torch
 
-from benchmarks.same_loss import report, runs
-from benchmarks.same_loss.clock import LINKS
+from benchmarks.same_loss import cells, report
 from benchmarks.same_loss.jobs import JOBS
-from benchmarks.same_loss.methods import TITLES, options
-from benchmarks.support import whole_runs
+from benchmarks.same_loss.methods import TITLES
 
 
 def main() -> None:
@@ -25,12 +23,12 @@ def main() -> None:
     given = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # the moments of rare rows would slow AdamW down
-    # Compressed gradients need the learning rate of DDP.
-    methods = ["ddp", *(given.methods or TITLES)]
-    for method, name, link in itertools.product(methods, given.jobs or JOBS, LINKS):
-        for option in options(JOBS[name], link)[method]:
-            if f"{name}: {option.setting.name}" not in whole_runs.read(runs.FILE):
-                runs.measure(name, option.setting)
+    for grid in cells.GRIDS:
+        jobs = [job for job in grid.jobs if job in (given.jobs or JOBS)]
+        # DDP comes first, since compressed gradients need its learning rate.
+        methods = [method for method in grid.methods if method in ["ddp", *(given.methods or TITLES)]]
+        for method, job, place in itertools.product(methods, jobs, grid.places.values()):
+            cells.tried(job, place, method, cells.trained)
     if not given.jobs and not given.methods:
         report.write()
 

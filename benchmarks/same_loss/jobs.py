@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import lightning as L  # noqa: N812
@@ -31,7 +31,8 @@ class Job:
         batch_size: Samples of a machine in one pass.
         target: The validation loss at which a run ends.
         lr: The learning rate at which the search begins.
-        powersgd_ranks: The ranks that PowerSGD tries.
+        machines: The replicas, each with a batch of its own.
+        accumulated: The numbers of passes in an optimizer step that the baselines try.
         weight_decay: That of AdamW, for matrices and tables.
         beta2: The decay of its second moment.
         most_steps: A run that needs more has failed.
@@ -45,7 +46,8 @@ class Job:
     batch_size: int
     target: float
     lr: float
-    powersgd_ranks: tuple[int, ...] = (2, 4, 8)
+    machines: int = MACHINES
+    accumulated: tuple[int, ...] = (1, 3, 9)
     weight_decay: float = 0.1
     beta2: float = 0.95
     most_steps: int = 1200
@@ -99,7 +101,7 @@ class Data(L.LightningDataModule):
     def train_dataloader(self) -> DataLoader:
         assert self.trainer is not None
         training, _ = self.job.data()
-        shape = (self.trainer.max_steps, MACHINES * self.accumulated * self.job.batch_size)
+        shape = (self.trainer.max_steps, self.job.machines * self.accumulated * self.job.batch_size)
         parts = torch.randint(len(training[0]), shape).chunk(self.trainer.world_size, 1)
         return _loader(training, parts[self.trainer.global_rank])
 
@@ -121,11 +123,11 @@ def _characters() -> tuple[Batch, Batch]:
     return _windows(training, 16), _windows(validation, 16, most=256)
 
 
-def _llama() -> nn.Module:
+def _llama(width: int = 64, hidden: int = 128) -> nn.Module:
     from transformers import LlamaConfig, LlamaForCausalLM
 
-    sizes: dict[str, Any] = {"vocab_size": 65, "hidden_size": 64, "intermediate_size": 128}
-    return _Logits(LlamaForCausalLM(LlamaConfig(num_hidden_layers=1, num_attention_heads=2, **sizes)))
+    sizes: dict[str, Any] = {"vocab_size": 65, "hidden_size": width, "intermediate_size": hidden}
+    return _Logits(LlamaForCausalLM(LlamaConfig(num_hidden_layers=1, num_attention_heads=width // 32, **sizes)))
 
 
 @functools.cache
@@ -153,9 +155,18 @@ JOBS = {
         256,
         target=0.16,
         lr=2e-2,
-        powersgd_ranks=(1, 2, 4),
         weight_decay=0.01,
         beta2=0.999,
         mostly_tables=True,
     ),
+    "wide": Job(
+        "wide Llama", functools.partial(_llama, 256, 320), _characters, 8, target=2.3, lr=2e-3, accumulated=(1, 3)
+    ),
 }
+
+
+def _on_sixteen(job: Job) -> Job:
+    return replace(job, title=f"{job.title} on 16", machines=16, accumulated=(1, 3), validate_every=12)
+
+
+JOBS |= {f"{name} on 16": _on_sixteen(JOBS[name]) for name in ("llama", "convnet")}

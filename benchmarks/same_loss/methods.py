@@ -1,12 +1,12 @@
-"""The rows of the table. Each has the settings among which it may choose on a link."""
+"""The rows of the tables. Each has the settings among which it may choose on a link."""
 
 from __future__ import annotations
 
 import functools
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import lightning_dopt as dopt
-from benchmarks.same_loss.clock import link_of, step_time
+from benchmarks.same_loss.clock import Place, link_of, step_time
 from benchmarks.same_loss.jobs import MACHINES, Job, shapes_of
 from benchmarks.same_loss.runs import Setting
 from lightning_dopt import plans
@@ -32,7 +32,6 @@ TITLES = {
 }
 FREE = ("ddp", "accumulated", "fp16", "powersgd")
 """The rows that need only torch."""
-ACCUMULATED = (1, 3, 9)
 DDP = plans.compressed_ddp(dopt.Identity())
 
 
@@ -50,36 +49,38 @@ class Option:
     in_fp16: bool = False
     sends_as: dopt.Plan | None = None
 
-    def step_time(self, job: Job, link: float) -> float:
+    def step_time(self, job: Job, place: Place) -> float:
         """Return the time of an optimizer step, in passes."""
         plan = self.sends_as or self.setting.plan
-        return step_time(plan, shapes_of(job), link / 2 if self.in_fp16 else link, self.setting.accumulated)
+        if self.in_fp16:
+            place = replace(place, link=place.link / 2)
+        return step_time(plan, shapes_of(job), place, self.setting.accumulated, job.machines)
 
 
 @functools.cache
-def options(job: Job, link: float) -> dict[str, list[Option]]:
-    """Return the options of each row."""
+def options(job: Job, place: Place) -> dict[str, list[Option]]:
+    """Return the options of each row but the PowerSGD hook, which has too many to train them all."""
     shapes = shapes_of(job)
-    rung = forecast(plans.slow_link(), MACHINES, shapes, 128, link_of(shapes, link), 1.0, short_rounds=True).rung
+    link = link_of(shapes, place.link, place.round_trip)
+    rung = forecast(plans.slow_link(), job.machines, shapes, 128, link, 1.0, short_rounds=True).rung
     assert rung is not None
     usual = RUNGS[0] if rung == SHORT else rung
     shortest = RUNGS[0] if job.mostly_tables else SHORT
     # Both ranks of a linear setting form one replica, so its rounds send nothing.
     outer = plans.slow_link(**shortest.options, within=2)
-    ddp = [Setting("ddp", DDP, count, is_linear=True) for count in ACCUMULATED]
+    ddp = [Setting("ddp", DDP, count, is_linear=True) for count in job.accumulated]
     return {
         "ddp": [Option(ddp[0])],
         "accumulated": [Option(each) for each in ddp],
         "fp16": [Option(each, in_fp16=True) for each in ddp],
-        "powersgd": [_powersgd(rank) for rank in job.powersgd_ranks],
-        "slow_link": [_slow_link(usual if job.mostly_tables else rung)],
-        "usual_rounds": [_slow_link(usual)],
+        "slow_link": [slow_link(usual if job.mostly_tables else rung)],
+        "usual_rounds": [slow_link(usual)],
         "gossip": [Option(Setting("gossip", plans.gossip(order="awc")))],
         "fast_gossip": [Option(Setting("fast_gossip", plans.fast_gossip(order="awc")))],
         "quarters": [Option(Setting("fast_gossip in quarters", plans.fast_gossip(order="awc", sync_every=4)))],
-        "adaptive": [_compressed(adaptive_codec(shapes, link))],
-        "int8": [_compressed(dopt.Int8())],
-        "int4": [_compressed(dopt.Int4())],
+        "adaptive": [compressed(adaptive_codec(shapes, place.link))],
+        "int8": [compressed(dopt.Int8())],
+        "int4": [compressed(dopt.Int4())],
         "outer": [Option(Setting("outer step of slow_link", outer, is_linear=True), in_fp16=True, sends_as=DDP)],
     }
 
@@ -91,15 +92,18 @@ def adaptive_codec(shapes: Shapes, link: float) -> Compressor:
     return codec
 
 
-def _compressed(codec: Compressor) -> Option:
+def compressed(codec: Compressor) -> Option:
+    """Return ``compressed_ddp`` with a fixed codec."""
     name = f"rank {codec.rank} in 4 bits" if isinstance(codec, dopt.LowRank) else type(codec).__name__.lower()
     return Option(Setting(name, plans.compressed_ddp(codec), has_lr_of_ddp=True))
 
 
-def _powersgd(rank: int) -> Option:
-    """The hook of torch needs two uncompressed steps at the start."""
-    return Option(Setting(f"powersgd {rank}", plans.powersgd(rank, dense_steps=2), is_linear=True), in_fp16=True)
+def powersgd(rank: int, accumulated: int) -> Option:
+    """Return the hook of torch, which needs two uncompressed steps at the start."""
+    plan = plans.powersgd(rank, dense_steps=2)
+    return Option(Setting(f"powersgd {rank}", plan, accumulated, is_linear=True), in_fp16=True)
 
 
-def _slow_link(rung: Rung) -> Option:
+def slow_link(rung: Rung) -> Option:
+    """Return ``slow_link`` with fixed rounds and bits."""
     return Option(Setting(f"slow_link, {rung}", plans.slow_link(**rung.options)))

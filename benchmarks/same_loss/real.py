@@ -1,141 +1,153 @@
-"""``python -m benchmarks.same_loss.real``: the clock beside real ranks, in one cell for each method.
+"""``python -m benchmarks.same_loss.real``: the time to the same loss of the wide Llama, with the step times of real ranks.
 
-Four Trainers run over gloo behind the links of ``dopt slow``. Computing is a sleep, but encoding is real. It needs a quiet machine.
+Four Trainers run over gloo behind the links of ``dopt slow``. Computing is a sleep, but encoding is real. It needs a quiet machine,
+and times the cells that ``docs/_data/results/same_loss_real.json`` lacks. Then it trains the settings that our methods have chosen.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
-import multiprocessing
 import os
 import subprocess
 import sys
 import tempfile
-from dataclasses import asdict, dataclass
+from collections import defaultdict
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-import lightning as L  # noqa: N812
 import torch
 
-import lightning_dopt as dopt
 from benchmarks import tables
-from benchmarks.same_loss.clock import link_of, step_time
-from benchmarks.same_loss.jobs import MACHINES
-from benchmarks.same_loss.methods import DDP, adaptive_codec
-from benchmarks.strategies.replica import node
-from benchmarks.support import ranks
-from lightning_dopt import plans
-from lightning_dopt.sync.ladder import RUNGS
-from lightning_dopt.sync.short_rounds import SHORT
+from benchmarks.same_loss import cells, methods
+from benchmarks.same_loss.cells import WIDE, Timed
+from benchmarks.same_loss.clock import Place, link_of
+from benchmarks.same_loss.jobs import JOBS, MACHINES, shapes_of
+from benchmarks.same_loss.methods import FREE, TITLES, Option
+from benchmarks.strategies.replica.node import STEP_SECONDS
+from benchmarks.support import ranks, whole_runs
+from lightning_dopt.engine.codec_ladder import CODECS
+from lightning_dopt.sync.ladder import FRAGMENTS, Rung
 
-MODULE = "benchmarks.same_loss.real"
-SHAPES = {str(layer): (node.WIDTH, node.WIDTH) for layer in range(node.LAYERS)}
-UNTIMED, TIMED, SETTLING = 4, 8, 36
-"""Passes. The last replaces the first for a method that chooses its codec."""
+FILE = tables.RESULTS / "same_loss_real.json"
+(JOB,) = WIDE.jobs
+SLOWEST = {"ddp": 4, "fp16": 4, "powersgd": 64, "adaptive": 64, "slow_link": 16, "fast_gossip": 4}
+"""The last link of each method."""
+_CLOSE = 1.6
+"""The hook runs with each setting that takes at most so many times as long as its best one, by the clock."""
 
 
 @dataclass(frozen=True)
 class Cell:
-    """A method on a link.
+    """A method on a link, with the option that the clock has chosen."""
 
-    Attributes:
-        title: Name in the table.
-        link: The passes that a model takes on it.
-        plan: The clock times its messages.
-        name: The method of :mod:`.node` that real ranks run; without one they run the plan.
-        accumulated: Passes in an optimizer step.
-    """
-
-    title: str
     link: float
-    plan: dopt.Plan
-    name: str = ""
-    accumulated: int = 1
+    method: str
+    option: Option
+
+    @property
+    def key(self) -> str:
+        """That of its result."""
+        return f"{self.link:g}: {self.option.setting.name if self.method == 'powersgd' else self.method}"
+
+    @property
+    def emulated_link(self) -> float:
+        """CPUs multiply slowly in fp16, so the PowerSGD hook sends float32 over a link that is twice as fast."""
+        return self.link / 2 if self.method == "powersgd" else self.link
+
+    def for_node(self) -> dict[str, Any]:
+        """Return what the ranks must know."""
+        setting = self.option.setting
+        rank = int(setting.method.split()[-1]) if self.method == "powersgd" else None
+        return {"method": self.method, "rank": rank, "accumulated": setting.accumulated}
 
 
-CELLS = (
-    Cell("DDP", 1, DDP, "ddp"),
-    Cell("fp16 hook", 1, plans.compressed_ddp(dopt.FP16()), "fp16_hook"),
-    Cell('`"gossip"`', 1, plans.gossip(order="awc"), "gossip"),
-    Cell('`"slow_link"`, rounds of 4', 1, plans.slow_link(**SHORT.options)),
-    Cell('`"slow_link"`, rounds of 8', 4, plans.slow_link(**RUNGS[0].options)),
-    Cell("DDP, 4 passes", 4, DDP, "ddp", accumulated=4),
-    Cell("PowerSGD hook, rank 4 in float32", 4, plans.powersgd(4), "powersgd_hook"),
-    Cell("gradients in 8 bits", 4, plans.compressed_ddp(dopt.Int8())),
-    Cell("gradients in 4 bits", 4, plans.compressed_ddp(dopt.Int4())),
-    Cell('`"fast_gossip"`', 4, plans.fast_gossip(order="awc"), "fast_gossip"),
-    Cell("PowerSGD hook, rank 4 in float32", 16, plans.powersgd(4), "powersgd_hook"),
-    *(
-        Cell('`"adaptive_ddp"`', link, plans.compressed_ddp(adaptive_codec(SHAPES, link)), "adaptive_ddp")
-        for link in (1, 4, 16, 64)
-    ),
-)
+def all_cells() -> list[Cell]:
+    """Return the cells of all links."""
+    found = []
+    for place, (method, slowest) in itertools.product(WIDE.places.values(), SLOWEST.items()):
+        if place.link <= slowest:
+            found += [Cell(place.link, method, option) for option in _candidates(place, method)]
+    return found
 
 
-def _fit(number: int, folder: Path) -> None:
-    cell = CELLS[number]
-    port = int(os.environ["MASTER_PORT"]) + number
-    os.environ.update(MASTER_PORT=str(port), LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", GLOO_SOCKET_IFNAME="eth0")
-    torch.manual_seed(0)
-    network = node.Network(cell.name)
-    untimed = SETTLING if cell.name == "adaptive_ddp" else UNTIMED
-    trainer = L.Trainer(
-        accelerator="cpu",
-        devices=1,
-        num_nodes=MACHINES,
-        strategy=node._strategy(cell.name) if cell.name else dopt.ReplicaStrategy(plan=cell.plan),
-        accumulate_grad_batches=cell.accumulated,
-        max_steps=(untimed + TIMED) // cell.accumulated + 1,
-        barebones=True,
-    )
-    samples: Any = torch.randn(1024, node.WIDTH)
-    trainer.fit(network, torch.utils.data.DataLoader(samples, 2))
-    if trainer.is_global_zero:
-        seconds = network.marks[untimed + TIMED][0] - network.marks[untimed][0]
-        (folder / str(number)).write_text(str(cell.accumulated * seconds / TIMED / node.STEP_SECONDS))
+def _candidates(place: Place, method: str) -> list[Option]:
+    if method not in FREE:
+        return methods.options(JOBS[JOB], place)[method]
+    best, *others = cells.tried(JOB, place, method)
+    close = [each for each in others if method == "powersgd" and each.time <= _CLOSE * best.time]
+    return [each.option for each in (best, *close)]
 
 
-def _as_machine(link: float, folder: Path) -> None:
-    """Fork for each cell, so that torch is imported once."""
-    for number, cell in enumerate(CELLS):
-        if cell.link == link:
-            process = multiprocessing.get_context("fork").Process(target=_fit, args=(number, folder))
-            process.start()
-            process.join()
-            if process.exitcode:
-                raise SystemExit(f"{cell.title} has failed")
-
-
-def _measure(folder: str) -> tables.Table:
-    for link in sorted({cell.link for cell in CELLS}):
-        start = ranks.behind_links(MACHINES, link_of(SHAPES, link * node.STEP_SECONDS).mbit)
-        command = [*start, sys.executable, "-m", MODULE, f"--link={link}", f"--folder={folder}"]
+def _time(link: float, together: list[Cell]) -> None:
+    shapes = shapes_of(JOBS[JOB])
+    start = ranks.behind_links(MACHINES, link_of(shapes, link * STEP_SECONDS).mbit)
+    given = {"shapes": list(shapes.values()), "cells": [cell.for_node() for cell in together]}
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "given").write_text(json.dumps(given))
+        command = [*start, sys.executable, "-m", "benchmarks.same_loss.node", folder]
         subprocess.run(command, check=True, env=os.environ | {"OMP_NUM_THREADS": "1"})
+        results = {cell.key: json.loads(Path(folder, str(k)).read_text()) for k, cell in enumerate(together)}
+    whole_runs.keep(FILE, results)
+
+
+def _on_real_ranks(cell: Cell, runs_of: cells.RunsOf = cells.stored) -> Timed:
+    """Return the steps of the setting that the ranks have run, with their time of a step."""
+    result = whole_runs.read(FILE)[cell.key]
+    choice, option = result["choice"], cell.option
+    if cell.method == "adaptive":
+        option = methods.compressed(CODECS[choice])
+    if cell.method == "slow_link":
+        interval = choice["sync_every"] // FRAGMENTS
+        option = methods.slow_link(Rung(interval, choice["bits"], early=choice["overlap"] < interval))
+    return Timed(option, runs_of(JOB, option.setting), result["step"])
+
+
+def fastest(link: float) -> dict[str, Timed]:
+    """Return the best setting of each method on real ranks."""
+    timed = [(cell.method, _on_real_ranks(cell)) for cell in all_cells() if cell.link == link]
+    best: dict[str, Timed] = {}
+    for method, each in timed:
+        best[method] = min(best.get(method, each), each, key=lambda one: one.time)
+    return best
+
+
+def table() -> tables.Table:
+    """The time of a step and of the run, on real ranks and by the clock."""
     rows = []
-    for number, cell in enumerate(CELLS):
-        modelled = step_time(cell.plan, SHAPES, cell.link, cell.accumulated)
-        real = float(Path(folder, str(number)).read_text())
-        rows.append([cell.title, cell.link, f"{modelled:.2f}", f"{real:.2f}", f"{real / modelled:.2f}"])
-    columns = ["method", "steps that sending the model takes", "clock", "real ranks", "ratio"]
-    hardware = f"{os.cpu_count()} CPU cores for all ranks"
-    return tables.Table(columns, rows, f"python -m {MODULE}", hardware, f"one run of {TIMED} timed passes")
+    for place in WIDE.places.values():
+        real = fastest(place.link)
+        free = min(each.time for method, each in real.items() if method in FREE)
+        for method, each in real.items():
+            modelled = replace(each, step_time=each.option.step_time(JOBS[JOB], place))
+            setting = each.option.setting.name.removeprefix("slow_link, ")
+            is_chosen = method in ("powersgd", "adaptive", "slow_link")
+            steps = f"{each.step_time:.2f} ({modelled.step_time:.2f})"
+            times = f"{each.time / free:.2f} ({modelled.time / cells.free_time(JOB, place):.2f})"
+            rows.append([f"{place.link:g}", TITLES[method], setting if is_chosen else None, steps, times])
+    columns = ["link", "method", "setting", "a step", "time to the loss"]
+    spread = "steps are means of three seeds, and the time of a step is that of one run"
+    return tables.Table(columns, rows, "python -m benchmarks.same_loss.real", "2 CPU cores for all ranks", spread)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--link", type=float, help=argparse.SUPPRESS)
-    parser.add_argument("--folder", type=Path, help=argparse.SUPPRESS)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only-times", action="store_true", help="train nothing, and draw nothing")
     given = parser.parse_args()
-    if given.folder:
-        _as_machine(given.link, given.folder)
-        return
-    with tempfile.TemporaryDirectory() as folder:
-        table = _measure(folder)
-    print(table.markdown())
-    (tables.RESULTS / "same_loss_clock.json").write_text(json.dumps(asdict(table), indent=1) + "\n")
-    tables.write([tables.DOCS / "measurements" / "same_loss.md"])
+    torch.set_num_threads(1)
+    by_link = defaultdict(list)
+    for cell in all_cells():
+        if cell.key not in whole_runs.read(FILE):
+            by_link[cell.emulated_link].append(cell)
+    for link, together in by_link.items():
+        _time(link, together)
+    if not given.only_times:
+        for cell in all_cells():
+            _on_real_ranks(cell, cells.trained)
+        (tables.RESULTS / "same_loss_real_table.json").write_text(json.dumps(asdict(table()), indent=1) + "\n")
+        tables.write([tables.DOCS / "measurements" / "same_loss.md"])
 
 
 if __name__ == "__main__":

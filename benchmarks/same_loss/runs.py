@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import lightning_dopt as dopt
 from benchmarks import tables
-from benchmarks.same_loss.jobs import JOBS, MACHINES, Data, Job, Module
+from benchmarks.same_loss.jobs import JOBS, Data, Job, Module
 from benchmarks.support import whole_runs
 from benchmarks.support.search import best_rate
 from lightning_dopt.comparison import TuningWarning
@@ -54,7 +54,7 @@ def train(job: Job, setting: Setting, lr: float, seed: int, most_steps: float) -
             functools.partial(Module, job),
             Data(job, setting.accumulated),
             {setting.name: setting.plan},
-            ranks=2 if setting.is_linear else MACHINES,
+            ranks=2 if setting.is_linear else job.machines,
             lr=[lr],
             seeds=[seed],
             steps=validations * interval,

@@ -30,7 +30,7 @@ WITH_ROUNDS = 16
 """Both numbers for methods with rounds, which must be timed over whole ones."""
 
 
-class _Computes(torch.autograd.Function):
+class Computes(torch.autograd.Function):
     """Takes the time of a layer on a GPU, without the processor."""
 
     @staticmethod
@@ -57,7 +57,7 @@ class Network(L.LightningModule):
         counters = Path("/proc/net/dev").read_text().partition("eth0:")[2].split()
         self.marks.append((time.perf_counter(), int(counters[8])))
         for layer in self.layers:
-            x = x + _Computes.apply(layer(x)).tanh()
+            x = x + Computes.apply(layer(x)).tanh()
         return x.square().mean()
 
     def training_step(self, batch: Tensor) -> Any:
