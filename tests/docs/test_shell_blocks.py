@@ -2,9 +2,13 @@
 
 Other machines are loopback, a bucket is a folder, models of the hub are tiny ones in folders of the same names, and
 training ends after a few steps. Most Python programs are forks, since a new interpreter imports torch for ten seconds.
+
+In the guides that the README links, so do the commands and options outside these blocks. ``NOT_HERE`` has the exceptions.
 """
 
 import contextlib
+import inspect
+import json
 import os
 import re
 import shlex
@@ -12,12 +16,19 @@ import shutil
 import signal
 import subprocess
 import sys
+from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 import torch
+from packaging.version import Version
+from torch.distributed.run import get_args_parser
 
-from tests.support import tiny_lm
+from docs import hooks
+from lightning_dopt import SiteStrategy
+from lightning_dopt_command import COMMANDS, answer
+from tests.support import forked, guides, recipe_jobs, tiny_lm, tools
 from tests.support.forked import Forked
 from tests.support.full import FULL
 from tests.support.hosted_commands import until
@@ -30,6 +41,12 @@ CONFIG = ROOT / "docs" / "guides" / "add_to_project.md"
 """Its first YAML block is the ``config.yaml`` of all pages."""
 HOSTED = ROOT / "docs" / "guides" / "hosted_scripts.md"
 """Its first Python block is the ``train.py`` of a hosted run."""
+LOOPS = ROOT / "docs" / "guides" / "other_loops.md"
+OWN_CLI = ROOT / "docs" / "guides" / "lightning_cli.md"
+"""Its first Python block is ``main.py``."""
+INSTALL = ROOT / "docs" / "install.md"
+TUTORIAL = ROOT / "docs" / "tutorial.md"
+"""``tests/recipes/test_hosted_job.py`` runs its ``sh`` blocks, and fails if they get a further command."""
 BLOCK = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)
 GUIDES = [README, *sorted(ROOT.glob("docs/guides/*.md")), ROOT / "docs/methods/failures.md"]
 PAGES = [page for page in GUIDES if BLOCK.search(page.read_text())]
@@ -37,11 +54,32 @@ DOPT = [sys.executable, "-m", "lightning_dopt.cli"]
 PROGRAMS = {"dopt": DOPT, "python": [sys.executable], "torchrun": [sys.executable, "-m", "torch.distributed.run"]}
 ELSEWHERE = ("git", ".", "pip", "make")
 """CI clones, installs and makes."""
+INSTALLS = re.compile(r"(git clone|cd|python3 -m venv|\.|pip install|mkdir) ")
+"""On the two pages that install the package, ``test_the_package_installs_as_typed`` runs these commands."""
+NOT_HERE = {
+    "py -m venv .venv": "needs Windows; `make windows` installs under Wine, but without a virtual environment",
+    r".venv\Scripts\activate": "needs Windows",
+    "Set-ExecutionPolicy -Scope Process RemoteSigned": "needs PowerShell",
+    "srun python train.py": "needs SLURM; tests/strategies/test_launch.py starts ranks with its variables",
+    "srun --distribution=block": "needs SLURM",
+    "sysctl -w net.ipv4.ip_forward=1": "needs root on the machines of a ring",
+    "ip route add NETWORK via NEIGHBOR": "needs root on the machines of a ring",
+    "make gpu": "needs a GPU",
+    "python -m benchmarks.gpu --rows diloco": "needs a GPU; tests/benchmarks/test_gpu_program.py adds `--device cpu`",
+    "make gpu DEVICE=cpu": "takes long; tests/benchmarks/test_gpu_program.py runs one row of its program",
+    "make run": "takes ten minutes of a quiet machine; `make headline` measures with the same job",
+    "make test": "is this suite",
+}
+"""Commands of the linked guides that no test runs as typed, each with the reason."""
+HAS_HYDRA = find_spec("hydra") is not None
+"""No extra installs ``hydra-core``. Without it, the line with ``++trainer`` is left out too."""
 NEW_INTERPRETERS = (["dopt", "workers"], ["dopt", "slow"], ["python", "-W"])
 """Their processes cannot be forks."""
-WITH_FULL = (*NEW_INTERPRETERS, ["dopt", "audit"])
+WITH_FULL = (["dopt", "workers"], ["dopt", "slow"], ["dopt", "audit"])
 """These take long, and run with ``FULL=1`` only."""
 CANNOT_MAKE_NODES = 125
+OTHERS = ("other", "third")
+"""The folders of the machines that join."""
 SHORT = shlex.split("--trainer.max_steps 4 --trainer.log_every_n_steps 2 --trainer.limit_val_batches 2")
 SCRIPT = """
 from lightning.pytorch import Trainer
@@ -51,6 +89,44 @@ import lightning_dopt
 
 Trainer(accelerator="cpu", max_steps=4, logger=False, enable_checkpointing=False, {}).fit(BoringModel())
 """
+CLI_SCRIPT = """
+from lightning.pytorch.cli import LightningCLI
+from lightning.pytorch.demos.boring_classes import BoringModel
+
+trainer = LightningCLI(BoringModel, trainer_defaults={defaults}, parser_kwargs={parser}).trainer
+assert type(trainer.strategy).__name__ == "SlowLinkStrategy" and trainer.global_step == 4
+"""
+HYDRA_SCRIPT = """
+import hydra
+from lightning.pytorch.demos.boring_classes import BoringModel
+
+@hydra.main(config_path=".", config_name="project", version_base=None)
+def main(config):
+    trainer = hydra.utils.instantiate(config.trainer)
+    trainer.fit(BoringModel())
+    assert type(trainer.strategy).__module__.startswith("lightning_dopt")
+
+main()
+"""
+HYDRA_CONFIG = "trainer: {_target_: lightning.pytorch.Trainer, accelerator: cpu, max_steps: 4, strategy: ddp}"
+NAME_SCRIPT = """
+import sys
+from lightning.pytorch import Trainer
+from lightning.pytorch.demos.boring_classes import BoringModel
+
+Trainer(accelerator="cpu", max_steps=4, strategy=sys.argv[1].removeprefix("trainer.strategy=")).fit(BoringModel())
+"""
+BEFORE_THE_LOOP = """
+import torch
+
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.AdamW(model.parameters())
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+steps = 16
+
+def loss(step):
+    return model(torch.randn(4, 4)).square().mean()
+"""
 AFTER_THE_OTHER = """
 import os, subprocess, sys, time
 
@@ -58,6 +134,10 @@ while not os.path.exists("other/dopt_run/machine.json"):
     time.sleep(0.1)
 sys.exit(subprocess.Popen(sys.argv[1:]).wait())
 """
+
+
+def python_blocks(page):
+    return re.findall(r"```python no-run\n(.*?)```", page.read_text(), re.DOTALL)
 
 
 def prepare(text):
@@ -69,13 +149,23 @@ def prepare(text):
             tiny_lm.save_chats(Path("chats.jsonl"), range(40))
         tiny_lm.save_chats(Path("ours.jsonl"), range(40))
         Path("theirs.csv").write_text("prompt,completion\n" + "".join(f"Say {k}.,{k}\n" for k in range(40, 80)))
+    if "meta-llama" in text:
+        tiny_lm.save_model(Path("meta-llama/Llama-3.2-1B"))
+    if "main.py" in text:
+        Path("main.py").write_text(python_blocks(OWN_CLI)[0])
+    if "++trainer" in text:
+        Path("project.yaml").write_text(HYDRA_CONFIG)
+    if "dopt_run" in text and "dopt host" not in text:
+        Path("train.py").write_text(SCRIPT.format("strategy='slow_link'"))
+        host = ["host", "--bind", "127.0.0.1", "--port", str(free_port()), "--", sys.executable, "train.py"]
+        forked.run([sys.executable, "-m", "lightning_dopt_command", *host], Path.cwd())
     if "--data.path texts" in text:
         Path("texts").mkdir()
         Path("texts/numbers.txt").write_text(" ".join(map(str, range(1000))))
     if "llm/classify" in text:
         tiny_lm.save_model(Path("distilbert/distilbert-base-uncased"))
         Path("reviews.csv").write_text("text,label\n" + "".join(f"Number {k},{k % 2}\n" for k in range(80)))
-    if "photos" in text:
+    if "photos" in text or "vision/finetune" in text:
         from PIL import Image
 
         for k in range(24):
@@ -83,10 +173,18 @@ def prepare(text):
             Image.new("RGB", (16, 16), (10 * k, 0, 255 * (k % 2))).save(f"photos/{k % 2}/{k}.png")
 
 
-def script(line):
+def script(line, page):
     """Return the ``train.py`` that the text next to a command describes."""
+    if page == LOOPS:
+        return BEFORE_THE_LOOP + next(block for block in python_blocks(LOOPS) if "run.steps" in block)
     if line.startswith(("dopt host", "dopt join")):
-        return re.search(r"```python no-run\n(.*?)```", HOSTED.read_text(), re.DOTALL)[1]
+        return python_blocks(HOSTED)[0]
+    if "train.py fit" in line:
+        return CLI_SCRIPT.format(defaults={"accelerator": "cpu"}, parser=None)
+    if "++trainer" in line:
+        return HYDRA_SCRIPT
+    if line.startswith("dopt run"):
+        return NAME_SCRIPT
     if "workers" in line:
         return SCRIPT.format("devices=1, strategy=lightning_dopt.ElasticStrategy(lightning_dopt.plans.diloco(2))")
     nodes = 2 if re.search("NODE_RANK|--nnodes=2", line) else 1
@@ -97,15 +195,17 @@ def script(line):
 def local(block):
     """Replace the addresses of other machines."""
     block = re.sub(r"10\.0\.0\.\d+|0\.0\.0\.0|[\w.]+\.example\.org|\b(alpha|beta)\b", "127.0.0.1", block)
-    block = block.replace("29500", str(free_port())).replace("29510", str(free_port()))
+    for port in ("29400", "29500", "29510"):
+        block = block.replace(port, str(free_port()))
     return re.sub(r"\b(s3|gs|az)://", f"{Path.cwd()}/", block)
 
 
-def jobs(block):
+def jobs(block, page):
     """Yield the commands that run at the same time, each with its environment."""
     exported = {name: value for name, value in os.environ.items() if not name.endswith(("RANK", "WORLD_SIZE"))}
     together = []
-    for line in local(block).replace("\\\n", " ").splitlines():
+    lines = local(block).replace("\\\n", " ").splitlines()
+    for line, following in zip(lines, [*lines[1:], ""], strict=True):
         words, env = shlex.split(line, comments=True), dict(exported)
         target = exported if words[:1] == ["export"] and words.pop(0) else env
         while words and re.match(r"[A-Z_]+=", words[0]):
@@ -113,35 +213,42 @@ def jobs(block):
             target[name] = value
         if not words or words[0] in ELSEWHERE or (words[:2] in WITH_FULL and not FULL):
             continue
+        if "++trainer" in line and not HAS_HYDRA:
+            continue
         if "train.py" in words:
-            Path("train.py").write_text(script(line))
+            Path("train.py").write_text(script(line, page))
         together.append((words, env))
-        if words[:2] == ["dopt", "host"]:  # the next command joins it
+        if words[:2] == ["dopt", "host"] or following.startswith("dopt join"):  # the next command joins the run
             continue
         if "NODE_RANK" in exported and "fit" in words:  # the comment says: the same on the second machine
             together.append((words, env | {"NODE_RANK": "1"}))
         if "--node-rank=0" in words:
             together.append(([word.replace("--node-rank=0", "--node-rank=1") for word in words], env))
+        if "--nnodes=2" in words and "--rdzv-backend=c10d" in words:  # the text says: on each of two machines
+            together.append((words, env))
         if len(together) == 2 or not (line.startswith("NODE_RANK=") or "--total" in words):
             yield together
             together = []
     assert not together
 
 
-def launch(words, env, log):
+def launch(words, env, log, number, machines):
     """Start ``dopt host`` here, or ``dopt join`` in a copy of this folder. The host's command waits until the other has come."""
     cut = words.index("--")
     launcher, command = words[1:cut], words[cut + 1 :]
     command = [*PROGRAMS[command[0]], *command[1:], *(SHORT if "fit" in command else [])]
     if launcher[0] == "host":
         folder = "."
-        shutil.rmtree("other", ignore_errors=True)
-        shutil.copytree(".", "other")
+        for other in OTHERS[: machines - 1]:
+            shutil.rmtree(other, ignore_errors=True)
+            shutil.copytree(".", other)
+        if machines > 2:  # or the run could end before the last has come
+            launcher += ["--machines", str(machines)]
         launcher += ["--port", str(free_port()), "--bind", "127.0.0.1"]
         Path("after_the_other.py").write_text(AFTER_THE_OTHER)
         command = [sys.executable, "after_the_other.py", *command]
     else:
-        folder = "other"
+        folder = OTHERS[number - 1]
         until(Path("dopt_run/invitation").exists)
         launcher[launcher.index("INVITATION")] = Path("dopt_run/invitation").read_text().strip()
     line = [sys.executable, "-m", "lightning_dopt_command", *launcher, "--", *command]
@@ -155,17 +262,21 @@ def run(job):
         for number, (words, env) in enumerate(job):
             if words[:2] in (["dopt", "host"], ["dopt", "join"]):
                 with open(f"log{number}", "w") as log:
-                    started.append(launch(words, env, log))
+                    started.append(launch(words, env, log, number, len(job)))
                 continue
             short = SHORT if "fit" in words else []
             bind = ["--bind", f"127.0.0.1:{free_port()}"] if "workers" in words and "--total" not in words else []
             command = [*PROGRAMS[words[0]], *words[1:2], *bind, *words[2:], *short]
             if "fit" in words and "vision/finetune" in words:
                 command += ["--model.image_size", "32"]
-            start = subprocess.Popen if words[:2] in NEW_INTERPRETERS else Forked
+            has_no_import = words[:2] == ["python", "train.py"] and "lightning_dopt." in words[-1]  # a fork has it
+            start = subprocess.Popen if words[:2] in NEW_INTERPRETERS or has_no_import else Forked
             with open(f"log{number}", "w") as log:
                 started.append(start(command, env=env, stdout=log, stderr=log, start_new_session=True))
         for number, program in enumerate(started):
+            if "watch" in program.args:  # it serves until Ctrl-C
+                until(lambda: "http://localhost" in Path("log0").read_text() or started[0].poll() is not None)
+                program.send_signal(signal.SIGINT)
             allowed = (0, CANNOT_MAKE_NODES) if "slow" in program.args else (0,)
             assert program.wait(300) in allowed, (
                 f"{shlex.join(job[number][0])}\n{Path(f'log{number}').read_text()[-4000:]}"
@@ -187,13 +298,19 @@ def marked(page):
     return pytest.param(page, id=page.stem, marks=[pytest.mark.pretrained] * downloads + [SPLIT_MODELS] * splits)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("page", [marked(page) for page in PAGES])
-def test_blocks_run_as_typed(page, tmp_path, monkeypatch):
+@pytest.fixture
+def _terminal(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     monkeypatch.setenv("HF_DEACTIVATE_ASYNC_LOAD", "1")  # in a fork, new threads race for torch's pool
+    monkeypatch.setenv("PET_LOCAL_ADDR", "127.0.0.1")  # torchrun would take the name of this machine
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("_terminal")
+@pytest.mark.parametrize("page", [marked(page) for page in PAGES])
+def test_blocks_run_as_typed(page):
     blocks = BLOCK.findall(page.read_text())
     text = "".join(blocks)
     prepare(text)
@@ -202,7 +319,7 @@ def test_blocks_run_as_typed(page, tmp_path, monkeypatch):
             continue
         if "--trainer.num_nodes" in block or "torchrun" in block:  # another run, not the earlier one resumed
             shutil.rmtree("runs", ignore_errors=True)
-        for job in jobs(block):
+        for job in jobs(block, page):
             run(job)
     if page == HOSTED:
         check_the_complete_script()
@@ -219,3 +336,153 @@ def test_a_recipe_that_is_copied_is_the_one_that_runs():
         for block in BLOCK.findall(page.read_text()):
             for name in re.findall(r"dopt recipes copy (\S+)", block):
                 assert f"dopt fit -c {name} " not in block, page
+
+
+def installs(page, line):
+    return page in (INSTALL, TUTORIAL) and INSTALLS.match(line)
+
+
+def can_run(line):
+    words = [word for word in shlex.split(line) if not re.match(r"[A-Z_]+=", word)]
+    return words[0] in (*PROGRAMS, "export") and words[:2] not in WITH_FULL
+
+
+def is_for_a_recipe(options):
+    """Whether options are those of ``dopt fit``, with values that are no placeholders such as ``FILE``."""
+    return re.match(r"--(trainer|model|data)\.\S+ ", options) and not re.search(r"\b[A-Z]+\b", options)
+
+
+def cases(find, keep):
+    return [
+        pytest.param(page, line, id=f"{page.stem}: {line[:90]}")
+        for page in guides.LINKED
+        for line in find(page)
+        if keep(line)
+    ]
+
+
+def test_each_command_of_the_linked_guides_runs_or_has_a_reason():
+    assert {CONFIG, INSTALL, TUTORIAL} <= set(guides.LINKED)
+    excused = set()
+    for page in guides.LINKED:
+        blocks = guides.in_shell_blocks(page)
+        for line in [*blocks, *guides.outside_shell_blocks(page)]:
+            if line in NOT_HERE:
+                assert line not in blocks, f"{page.name}: `{line}` cannot run, so it belongs in a text block"
+                excused.add(line)
+            elif not installs(page, line):
+                assert can_run(line), f"{page.name}: no test runs `{line}`; run it, or add the reason to NOT_HERE"
+                assert line not in blocks or page in (*PAGES, TUTORIAL), f"{page.name}: no test runs `{line}`"
+        assert set(guides.named_commands(page)) <= set(COMMANDS), page.name
+    assert excused == set(NOT_HERE)
+
+
+def test_the_extras_and_targets_in_commands_exist():
+    extras = re.findall(r"^(\w+) = \[", (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
+    targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    for page in (README, *guides.LINKED):
+        text = page.read_text()
+        for names in re.findall(r'"(?:\.|lightning_dopt)\[([\w,]+)\]', text):
+            assert set(names.split(",")) <= set(extras), page.name
+        assert set(re.findall(r"(?:^|`)make ([\w-]+)", text, re.MULTILINE)) <= set(targets), page.name
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_terminal")
+@pytest.mark.parametrize(
+    ("page", "line"), cases(guides.outside_shell_blocks, lambda c: c not in NOT_HERE and can_run(c))
+)
+def test_a_command_outside_the_blocks_runs_as_typed(page, line):
+    prepare(line)
+    (job,) = jobs(line.replace(" ... ", " -c config.yaml "), page)
+    run(job)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_terminal")
+@pytest.mark.parametrize(("page", "options"), cases(guides.options, is_for_a_recipe))
+def test_a_recipe_trains_with_the_options_in_the_text(page, options):
+    if "--model.quantize" in options and QUANTIZES.args[0]:
+        pytest.skip(QUANTIZES.kwargs["reason"])
+    if options.startswith("--trainer."):
+        prepare("")
+        task = "-c config.yaml"
+    else:
+        is_for_texts = options.split()[0] in answer(["fit", "-c", "llm/finetune", "--help"]).split()
+        task = recipe_jobs.job("llm/finetune" if is_for_texts else "vision/finetune")
+        for file in Path().glob("llama/config.json"):  # as long a context as the recipe's own model has
+            file.write_text(json.dumps(json.loads(file.read_text()) | {"max_position_embeddings": 8192}))
+    (job,) = jobs(f"dopt fit {task} {options}", page)
+    run(job)
+
+
+@pytest.mark.slow
+def test_the_options_in_the_text_exist(tmp_path):
+    helps = [hooks.commands(), forked.run([*DOPT, "fit", "--help"], tmp_path)]
+    helps += [answer(["fit", "-c", recipe, "--help"]) for recipe in recipe_jobs.RECIPES]
+    helps += [forked.run([*DOPT, "simulate", "slow_link", "--help"], tmp_path)]
+    helps += [get_args_parser().format_help()]
+    known = set(re.findall(r"--[\w.-]*\w", " ".join(helps)))
+    known |= {f"--trainer.strategy.{name}" for name in inspect.signature(SiteStrategy).parameters}
+    for page in guides.LINKED:
+        named = " ".join(options for options in guides.options(page) if not is_for_a_recipe(options))
+        assert set(re.findall(r"--[\w.-]+", named)) <= known, page.name
+
+
+DDP = {"class_path": "lightning.pytorch.strategies.DDPStrategy", "init_args": {"process_group_backend": "gloo"}}
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_terminal")
+@pytest.mark.parametrize("place", ["trainer_defaults", "config"])
+@pytest.mark.parametrize("strategy", ["ddp_find_unused_parameters_true", DDP], ids=["name", "class"])
+def test_the_line_for_lightning_cli_replaces_the_strategy_of_a_project(place, strategy):
+    (line,) = [line for line in guides.in_shell_blocks(CONFIG) if line.startswith("python train.py fit")]
+    defaults, parser = {"accelerator": "cpu", "devices": 2}, None
+    if place == "config":
+        Path("project.yaml").write_text(json.dumps({"trainer": {"strategy": strategy}}))
+        parser = {"fit": {"default_config_files": ["project.yaml"]}}
+    else:
+        defaults["strategy"] = strategy
+    Path("train.py").write_text(CLI_SCRIPT.format(defaults=defaults, parser=parser))
+    forked.run([sys.executable, *shlex.split(line)[1:], *SHORT], Path.cwd())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", [INSTALL, TUTORIAL], ids=lambda page: page.stem)
+def test_the_package_installs_as_typed(page, tmp_path):
+    """Without an index, and so without the requirements, which ``make wheel`` installs."""
+    if Version(metadata.version("setuptools")) < Version("77"):
+        pytest.skip("building without an index needs setuptools 77")
+    if shutil.which("git", path=os.defpath) is None:
+        tools.missing("needs the program git")
+    origin, builder = tmp_path / "origin", tmp_path / "builder"
+    for folder in ("lightning_dopt", "lightning_dopt_command", "recipes"):
+        shutil.copytree(ROOT / folder, origin / folder, ignore=shutil.ignore_patterns("__pycache__"))
+    for file in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / file, origin)
+    builder.mkdir()
+    setuptools = metadata.distribution("setuptools")
+    for name in {file.parts[0] for file in setuptools.files}:
+        (builder / name).symlink_to(setuptools.locate_file(name))
+    programs = (
+        tmp_path / "bin"
+    )  # not the folder of this interpreter, whose pip would install into the tests' environment
+    programs.mkdir()
+    (programs / "python3").symlink_to(Path(sys.executable).resolve())
+    env = {"PATH": os.pathsep.join([str(programs), os.defpath]), "HOME": str(tmp_path), "PIP_REQUIRE_VIRTUALENV": "1"}
+    env |= {"PYTHONPATH": str(builder), "PIP_CONFIG_FILE": os.devnull, "PIP_NO_INDEX": "1", "PIP_NO_DEPS": "1"}
+    env |= {"PIP_NO_BUILD_ISOLATION": "0", "PIP_NO_COMPILE": "0"}  # for pip, 0 turns these two off
+
+    lines = [line for line in guides.in_shell_blocks(page) + guides.outside_shell_blocks(page) if installs(page, line)]
+    script = ["git init -q origin", "git -C origin add .", "git -C origin -c user.name=a -c user.email=a commit -qm a"]
+    for line in lines:
+        if line.startswith("git clone"):  # a page may begin anew for another system
+            script.append('cd "$(mktemp -d "$HOME/XXXXXX")"')
+        # In a list with &&, only the last failure would end the script.
+        script += line.replace("URL", f"file://localhost{origin}").split(" && ")
+        if line.startswith("pip"):
+            script += ['"$VIRTUAL_ENV/bin/dopt" recipes llm', '"$VIRTUAL_ENV/bin/pip" uninstall -qy lightning_dopt']
+    done = subprocess.run(["sh", "-exc", "\n".join(script)], cwd=tmp_path, env=env, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr[-4000:]
+    assert "llm/finetune" in done.stdout
