@@ -48,8 +48,8 @@ EXTENSIONS = {
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
 CEILINGS = {
-    "core": 70_189,
-    "hosted runs": 24_002,
+    "core": 70_192,
+    "hosted runs": 23_999,
     "tools": 19_567,
     "split models": 16_275,
     "command": 14_240,

@@ -64,15 +64,15 @@ class Budget(Compressor):
         found = alternatives(self.codec) if self.choices is None else self.choices
         return list(dict.fromkeys(found if self.codec in found else [*found, self.codec]))
 
-    @abstractmethod
     def first(self, sizes: Tensor, share: float) -> list[int]:
         """Choose before anything was measured, by the bytes of each tensor (row) with each option (column).
 
-        ``share`` is the fraction of all elements of a round that are in this message.
+        ``share`` is the fraction of all elements of a round that are in this message. By default all tensors get ``codec``.
 
         Raises:
             ValueError: no choice fits the budget.
         """
+        return [self.options.index(self.codec)] * len(sizes)
 
     @abstractmethod
     def choose(self, sizes: Tensor, squared: Tensor, share: float) -> list[int] | None:
@@ -167,10 +167,6 @@ class LGreCo(Budget):
         self.alpha = check_float("LGreCo", "alpha", alpha, 0.0, open_low=True, open_high=True)
         self.metric = check_choice("LGreCo", "metric", metric, ("l2", "l2sq"))
 
-    def first(self, sizes: Tensor, share: float) -> list[int]:
-        """``codec`` for all tensors."""
-        return [self.options.index(self.codec)] * len(sizes)
-
     def choose(self, sizes: Tensor, squared: Tensor, share: float) -> list[int] | None:
         """See :meth:`Budget.choose`."""
         errors = squared.sqrt() if self.metric == "l2" else squared
@@ -215,10 +211,6 @@ class KeepEnergy(Budget):
         """``codec`` and its coarser settings, or the given choices."""
         found = super().options
         return found if self.choices is not None else found[: found.index(self.codec) + 1]
-
-    def first(self, sizes: Tensor, share: float) -> list[int]:
-        """``codec`` for all tensors."""
-        return [self.options.index(self.codec)] * len(sizes)
 
     def choose(self, sizes: Tensor, squared: Tensor, share: float) -> list[int] | None:
         """See :meth:`Budget.choose`; the last column of ``squared`` is the energy."""

@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import math
 from itertools import pairwise
 
 import torch
 from torch import Tensor
 
 from lightning_dopt._utils import later as _later
-from lightning_dopt._utils.checks import check_float, check_int
+from lightning_dopt._utils.checks import check_int
 from lightning_dopt.compress._codes import check_below, code_bytes, pack_codes, pack_trits, unpack_codes, unpack_trits
-from lightning_dopt.compress._wire import FlatCompressor, as_bytes, pack_bits, section, unpack_signs
+from lightning_dopt.compress._wire import as_bytes, pack_bits, section, unpack_signs
 from lightning_dopt.compress.base import Compressor, Shape, numel
-from lightning_dopt.compress.sparse import largest
+from lightning_dopt.compress.sparse import ByRatio, largest
 from lightning_dopt.errors import RefusalError
 
 _ITERATIONS = 10
 
 
-class FedZip(FlatCompressor):
+class FedZip(ByRatio):
     """Top ``k`` of each tensor, values by k-means, positions by an entropy code: 1.27 bytes per element sent at 1 %.
 
     For every tensor the ``k`` elements of largest magnitude are sent, each as the index of one of ``clusters`` values.
@@ -52,15 +51,10 @@ class FedZip(FlatCompressor):
     layerwise = True
 
     def __init__(self, ratio: float, clusters: int = 3) -> None:
-        self.ratio = check_float("FedZip", "ratio", ratio, 0.0, 1.0, open_low=True)
+        super().__init__(ratio)
         self.clusters = check_int("FedZip", "clusters", clusters, 2)
         if clusters > 256:
             raise RefusalError(f"FedZip(clusters={clusters!r}): must be at most 256")
-
-    def kept(self, shape: Shape) -> int:
-        """``k``: number of elements sent for a tensor of this shape."""
-        d = numel(shape)
-        return min(d, max(1, math.floor(self.ratio * d + 0.5)))
 
     def payload_bytes(self, shape: Shape) -> int:
         """Values, low and high parts of the positions, and indices; 0 for an empty tensor."""

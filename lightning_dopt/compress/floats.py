@@ -8,7 +8,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from lightning_dopt._utils.checks import check_choice, check_flag, check_int
+from lightning_dopt._utils.checks import check_choice, check_int
 from lightning_dopt.compress import _fused as fused
 from lightning_dopt.compress._wire import (
     TILE,
@@ -23,7 +23,7 @@ from lightning_dopt.compress._wire import (
     unpack_nibbles,
 )
 from lightning_dopt.compress.base import Shape, numel
-from lightning_dopt.compress.quantize import SMALLEST_STEP, Dither
+from lightning_dopt.compress.quantize import SMALLEST_STEP, Blockwise, Dither
 from lightning_dopt.errors import RefusalError
 
 
@@ -222,7 +222,7 @@ class Natural(FlatCompressor):
             flat[first:last].add_(values.mul_(power), alpha=weight)
 
 
-class E3M0(FlatCompressor):
+class E3M0(Blockwise):
     """Four bits per element, a sign and a power of two, with a float32 scale per ``block`` elements.
 
     The levels of a block are zero and ``max|x|`` times 1, 1/2, ... 1/64, with both signs. The largest element is exact (up to
@@ -242,19 +242,8 @@ class E3M0(FlatCompressor):
         ValueError: ``block`` below 1 or ``stochastic`` not a bool.
     """
 
-    every_element = True
-
     def __init__(self, block: int = 128, stochastic: bool = False) -> None:
-        self.block = check_int("E3M0", "block", block, 1)
-        self.stochastic = check_flag("E3M0", "stochastic", stochastic)
-
-    @property
-    def private(self) -> bool:  # type: ignore[override]
-        """Stochastic rounding errors must be independent between ranks, otherwise they do not average out."""
-        return self.stochastic
-
-    def _others(self, shape: Shape) -> int:
-        return max(0, min(self.block, numel(shape)) - 1)
+        super().__init__(block, stochastic)
 
     def payload_bytes(self, shape: Shape) -> int:
         """``4 ceil(d / block) + ceil(d / 2)``."""
@@ -266,10 +255,6 @@ class E3M0(FlatCompressor):
         if omega is None:
             return min(8 / 9, 2.0**14 / (2.0**14 + self._others(shape)))
         return 1.0 - omega if omega < 1.0 else None
-
-    def floats_at(self, shape: Shape) -> tuple[int, int]:
-        """Location of the scales, one per block."""
-        return 0, block_count(shape, self.block)
 
     def variance(self, shape: Shape) -> float | None:
         """Stochastic: ``omega`` as above (0 if every block is one element). To nearest: ``None``, biased."""

@@ -8,17 +8,16 @@ from abc import abstractmethod
 import torch
 from torch import Tensor
 
-from lightning_dopt._utils.checks import check_float
 from lightning_dopt._utils.products import matmul
 from lightning_dopt._utils.random import key
-from lightning_dopt.compress._wire import TILE, FlatCompressor, as_bytes, section, unpack_signs
+from lightning_dopt.compress._wire import TILE, as_bytes, section, unpack_signs
 from lightning_dopt.compress.base import Rounds, Shape, numel
-from lightning_dopt.compress.sparse import comb
+from lightning_dopt.compress.sparse import ByRatio, comb
 
 _CHUNK = 4096
 
 
-class _Sketch(FlatCompressor):
+class _Sketch(ByRatio):
     """``C(x) = R^T R x`` with an ``m x d`` matrix ``R`` drawn from the shared seed: ``4 m`` bytes, unbiased, linear.
 
     ``R x`` is summed over the ranks before ``R^T`` is applied once. Messages contain ``R x`` times a power
@@ -26,9 +25,6 @@ class _Sketch(FlatCompressor):
     """
 
     linear = True
-
-    def __init__(self, ratio: float) -> None:
-        self.ratio = check_float(type(self).__name__, "ratio", ratio, 0.0, 1.0, open_low=True)
 
     @abstractmethod
     def sketch(self, flat: Tensor, seed: int) -> Tensor:
@@ -38,9 +34,9 @@ class _Sketch(FlatCompressor):
     def lift_add(self, sketch: Tensor, flat: Tensor, weight: float, seed: int) -> None:
         """Add ``weight R^T`` of a sketch (of its dtype) to ``flat`` in place."""
 
-    @abstractmethod
     def size(self, shape: Shape) -> int:
         """``m``: number of values in the message for a tensor of this shape."""
+        return self.kept(shape)
 
     def payload_bytes(self, shape: Shape) -> int:
         """``4 m``."""
@@ -93,11 +89,6 @@ class CountSketch(_Sketch):
     Raises:
         ValueError: ``ratio`` outside (0, 1].
     """
-
-    def size(self, shape: Shape) -> int:
-        """``m``: number of buckets for a tensor of this shape."""
-        d = numel(shape)
-        return min(d, max(1, math.floor(self.ratio * d + 0.5)))
 
     def variance(self, shape: Shape) -> float:
         """``ceil(d / m) - 1``, attained by one nonzero element where ``m`` does not divide ``d``, else by every x."""
@@ -158,8 +149,7 @@ class RandomProjection(_Sketch):
 
     def size(self, shape: Shape) -> int:
         """``k``: number of values sent for a tensor of this shape."""
-        d = self.padded(shape)
-        return min(d, max(1, math.floor(self.ratio * d + 0.5)))
+        return self.kept((self.padded(shape),))
 
     def variance(self, shape: Shape) -> float:
         """``D / k - 1``, for every x if no zeros are added."""

@@ -16,8 +16,8 @@ from lightning_dopt.compress.base import Rounds, Shape, numel
 _SAMPLE = 1 << 14
 
 
-class _Sparse(FlatCompressor):
-    """Keeps ``k`` of ``d`` elements: ``ratio * d`` rounded half up, at least one (0 for an empty tensor)."""
+class ByRatio(FlatCompressor):
+    """Sends ``k`` numbers for ``d`` elements: ``ratio * d`` rounded half up, at least one (0 for an empty tensor)."""
 
     def __init__(self, ratio: float) -> None:
         self.ratio = check_float(type(self).__name__, "ratio", ratio, 0.0, 1.0, open_low=True)
@@ -28,7 +28,7 @@ class _Sparse(FlatCompressor):
         return min(d, max(1, math.floor(self.ratio * d + 0.5)))
 
 
-class TopK(_Sparse):
+class TopK(ByRatio):
     """The ``k`` elements of largest magnitude in the whole tensor, exactly: ``(4 + w) k`` bytes.
 
     The message is the float32 values followed by their positions, each in the ``w`` bytes (1 to 4) that the number
@@ -84,7 +84,7 @@ def _step(flat: Tensor) -> int:
     return TILE // 8 if flat.is_cpu else DEVICE_TILE
 
 
-class RandK(_Sparse):
+class RandK(ByRatio):
     """Sends ``k`` random elements scaled by ``d / k``, without their positions: ``4 k`` bytes, unbiased, linear.
 
     Sender and receivers derive the positions from the shared seed: ``floor((j d + p) / k)`` for ``j = 0 .. k - 1``, a

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
@@ -48,7 +49,7 @@ class InnerOptimizers:
                     self._places[name] = (optimizer, k)
         self._corrections: Sequence[BoundCorrection] = ()
         self._hidden: list[tuple[Mapping[str, Any], list[Tensor], list[Tensor]]] = []
-        self._handles: list[RemovableHandle] = []
+        self._hooks = ExitStack()
 
     def _names_in(self, group: Mapping[str, Any]) -> list[str]:
         return [self._names[id(p)] for p in group["params"] if id(p) in self._names]
@@ -90,8 +91,8 @@ class InnerOptimizers:
             )
         self._corrections = corrections
         for optimizer in self.optimizers:
-            self._handles.append(before_update(optimizer, self._hide))
-            self._handles.append(optimizer.register_step_post_hook(self._after))
+            self._hooks.enter_context(before_update(optimizer, self._hide))
+            self._hooks.enter_context(optimizer.register_step_post_hook(self._after))
 
     def _hide(self, optimizer: Optimizer) -> None:
         directed = {name for correction in self._corrections for name in correction.directions}
@@ -118,9 +119,7 @@ class InnerOptimizers:
 
     def close(self) -> None:
         """Remove the hooks from the optimizers."""
-        for handle in self._handles:
-            handle.remove()
-        self._handles = []
+        self._hooks.close()
 
 
 def before_update(optimizer: Optimizer, function: Callable[[Optimizer], None]) -> RemovableHandle:

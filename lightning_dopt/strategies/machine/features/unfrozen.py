@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
 
 from lightning_dopt.engine.unstepped import UnsteppedWeights
 from lightning_dopt.strategies.machine.tensors import SiteTensors, is_plain
@@ -30,7 +29,7 @@ class UnfrozenWeights:
             name: p for name, p in tensors.named_parameters().items() if is_plain(p) and name not in tensors.parameters
         }
         self._found: dict[str, Tensor] = {}
-        self._hooks: list[RemovableHandle] = []
+        self._hooks = ExitStack()
 
     def watch(self, optimizers: Iterable[Optimizer]) -> None:
         """Also look before each update: a GAN may unfreeze a network only within its training step."""
@@ -40,7 +39,7 @@ class UnfrozenWeights:
         hook = torch.compiler.disable(self._before_update)  # type: ignore[no-untyped-call]
         for optimizer in optimizers:
             with suppress(AttributeError):  # wrappers that skip the constructor of Optimizer have no hooks
-                self._hooks.append(optimizer.register_step_pre_hook(hook))
+                self._hooks.enter_context(optimizer.register_step_pre_hook(hook))
 
     def _before_update(self, optimizer: Optimizer, *_: Any) -> None:
         # The gradient decides, since the network may be frozen again by now.
@@ -70,6 +69,4 @@ class UnfrozenWeights:
 
     def close(self) -> None:
         """Remove the hooks."""
-        for hook in self._hooks:
-            hook.remove()
-        self._hooks = []
+        self._hooks.close()
