@@ -39,6 +39,7 @@ from lightning_dopt.comm.world import Comm, Pending, World
 from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.engine import nonfinite
+from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.late import LateGradients
 from lightning_dopt.engine.sync_runner import SyncRunner
@@ -299,17 +300,9 @@ class GradientHalf:
         for gradient in self._early_runners(group):
             gradient.runner.rounds += 1
 
-    def keep_for_undo(self, group: int) -> None:
-        """Copy the memories that :meth:`run_early` changes."""
-        for gradient in self._early_runners(group):
-            for lane in gradient.runner.lanes:
-                lane.channel.keep()
-
-    def undo_early(self, group: int) -> None:
-        """Return to the memories of :meth:`keep_for_undo`."""
-        for gradient in self._early_runners(group):
-            for lane in gradient.runner.lanes:
-                lane.channel.undo()
+    def early_channels(self, group: int) -> list[Channel]:
+        """Return the channels whose memories :meth:`run_early` changes."""
+        return [lane.channel for gradient in self._early_runners(group) for lane in gradient.runner.lanes]
 
     def on_any_rank(self, flags: Tensor) -> Comm[Tensor]:
         """Return the maximum of flags over the ranks of :meth:`run_early`."""

@@ -35,6 +35,8 @@ CHOSEN = [
     Habits(precision="16-mixed", method="rounded factors", layout="2x2"),
     Habits(loop="actor_critic", update="losses_first", aside="probe", precision="16-mixed", method="powersgd"),
     Habits(loop="toggled", update="toggled_pass", aside="gathered", method="pooled"),
+    Habits(loop="actor_critic", passes="kept", method="compressed_ddp"),
+    Habits(loop="actor_critic", passes="kept", method="powersgd", layout="2x2"),
     Habits(aside="unoptimized", precision="16-mixed"),
     Habits(aside="unoptimized", precision="16-mixed", loop="manual"),
 ]
@@ -263,15 +265,20 @@ def test_ignored_tensors_stay_with_their_rank(tmp_path):
         fit(module, METHODS["slow_link"](), tmp_path / "slow_link.ckpt", max_epochs=3)
         assert (module.bank, module.table) == (13 * rank, rank)
         assert fit(WithOwnTensors([]), METHODS["lossless"](broadcast_buffers=False)).weights[-1] == 9 * rank
+        overruled = METHODS["lossless"](broadcast_buffers=False, forward_sync_buffers=False)
+        assert fit(WithOwnTensors([]), overruled).weights[-1] == 8 * rank
 
     on_ranks(job, timeout=200)
 
 
-def test_switching_off_the_broadcast_of_buffers_on_the_wrapper_gets_a_warning():
+@pytest.mark.parametrize(
+    ("hook", "switch"), [("on_fit_start", "broadcast_buffers"), ("on_before_zero_grad", "require_forward_param_sync")]
+)
+def test_switching_off_the_broadcast_of_buffers_on_the_wrapper_gets_a_warning(hook, switch):
     def job(rank):
         module = Regressor()
-        module.on_fit_start = lambda: setattr(module.trainer.model, "broadcast_buffers", False)
-        with pytest.warns(UserWarning, match="broadcast_buffers") if rank == 0 else nullcontext():
+        setattr(module, hook, lambda *_: setattr(module.trainer.model, switch, False))
+        with pytest.warns(UserWarning, match=switch) if rank == 0 else nullcontext():
             fit(module, "compressed_ddp", max_epochs=1)
 
     on_ranks(job)

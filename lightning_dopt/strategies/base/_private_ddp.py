@@ -15,6 +15,7 @@ from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.strategies.base.ddp_options import BUFFERS, NEEDLESS
 
 _IGNORED = "_ddp_params_and_buffers_to_ignore"
+_SWITCHES = (*BUFFERS, "require_forward_param_sync")
 _ADVICE = {
     # A module that were its own `module` would hang the code that unwraps models in a loop.
     "module": "use trainer.lightning_module",
@@ -40,7 +41,7 @@ def explain(error: BaseException, module: nn.Module | None) -> None:
     """Add advice to the error of a script that has asked the module for another part of the wrapper."""
     if not isinstance(error, AttributeError) or error.obj is not module or error.name is None:
         return
-    if error.name in (*_ADVICE, *vars(DistributedDataParallel), *NEEDLESS, *BUFFERS, "require_forward_param_sync"):
+    if error.name in (*_ADVICE, *vars(DistributedDataParallel), *NEEDLESS, *_SWITCHES):
         advice = _ADVICE.get(error.name, "remove its use")
         error.args = (f"{error}: trainer.model is the module itself, without DDP's wrapper; {advice}",)
 
@@ -48,6 +49,13 @@ def explain(error: BaseException, module: nn.Module | None) -> None:
 def ignored(module: nn.Module) -> set[str]:
     """Return the names of the tensors that DDP would leave to each rank."""
     return set(getattr(module, _IGNORED, ()))
+
+
+def warn_of_switches(module: nn.Module) -> None:
+    """Warn if a script has told the wrapper to leave each rank its buffers."""
+    for name in _SWITCHES:
+        if vars(module).get(name) is False:
+            rank_zero_warn(f"trainer.model.{name} = False: has no effect; give the strategy buffers='local'")
 
 
 def check_module(module: nn.Module, keeps_buffers: bool, shares_gradients: bool) -> None:
@@ -62,9 +70,6 @@ def check_module(module: nn.Module, keeps_buffers: bool, shares_gradients: bool)
             raise RefusalError(
                 f"{name!r} is updated within backward, before its gradient is averaged; step it afterwards"
             )
-    for name in BUFFERS:
-        if vars(module).get(name) is False:
-            rank_zero_warn(f"trainer.model.{name} = False: has no effect; give the strategy buffers='local'")
     shared = sorted(names.intersection(dict(module.named_buffers())))
     if shared and not keeps_buffers:
         rank_zero_warn(

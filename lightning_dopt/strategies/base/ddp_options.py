@@ -44,7 +44,7 @@ REFUSED: dict[str, tuple[Any, str]] = {
 
 def followed(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the given options of DDP that a strategy reads during a fit."""
-    return {name: options[name] for name in ("gradient_as_bucket_view", "broadcast_buffers") if name in options}
+    return {name: options[name] for name in ("gradient_as_bucket_view", *BUFFERS) if name in options}
 
 
 def translated(owner: str, known: Collection[str], options: Mapping[str, Any]) -> dict[str, Any]:

@@ -282,6 +282,9 @@ class BaseStrategy(RankFiles):
             self._watch.raise_if_cut_off(self._step)
         if self.driver is not None:
             self.driver.net.before_batch(self._trainer.accumulate_grad_batches)
+        # Scripts set these before training, or in each step.
+        if batch_idx <= 1 and (self.world_size > 1 or self._joins_hosted_runs):
+            _private_ddp.warn_of_switches(self._trainer.lightning_module)
         super().on_train_batch_start(batch, batch_idx)
 
     @property

@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.weak import TensorWeakRef
 
+from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine.gradient_runner import call_on_gradient
@@ -26,6 +27,9 @@ from lightning_dopt.lightning import is_overridden
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.optimizers import parameters_of
 from lightning_dopt.strategies.replica.freezing import Freezing
+
+Exchange = tuple[int, list[dict[str, Tensor]], bool, bool]
+"""An optimizer's index, the memories after the exchange, and whether its gradients are the mean and are unchanged."""
 
 
 class Witness:
@@ -141,7 +145,8 @@ class BackwardPasses:
         """Undo the exchanges of a group's gradients since its last step."""
         group = self._groups[index]
         if group.was_sent:
-            self._driver.engine.half.undo_early(index)
+            for channel in self._driver.engine.half.early_channels(index):
+                channel.undo()
         group.was_sent = False
         group.is_mean = False
 
@@ -160,7 +165,8 @@ class BackwardPasses:
         for index in self._reached():
             group = self._groups[index]
             if not group.was_sent:
-                self._driver.engine.half.keep_for_undo(index)
+                for channel in self._driver.engine.half.early_channels(index):
+                    channel.keep()
             group.was_sent = True
             group.is_mean = self._driver.average_early(index)
             group.witness = Witness.among(group.parameters)
@@ -232,6 +238,33 @@ class BackwardPasses:
         group.is_used_up = True
         group.was_sent = False
         group.is_mean = False
+
+    # ------------------------------------------------------------------ a checkpoint between the two
+
+    def states(self) -> tuple[dict[str, Any], list[Exchange]]:
+        """Return the engine's state without the exchanges that wait for a step, and these. They may still be discarded."""
+        engine = self._driver.engine
+        exchanges = []
+        for index, group in enumerate(self._groups):
+            memories = [channel.tensors() for channel in engine.half.early_channels(index)]
+            if group.was_sent and any(memories):
+                exchanges.append((index, copied(memories), group.is_mean, group.witness.is_unchanged))
+                self.discard(index)
+        state = copied(engine.state_dict()) if exchanges else engine.state_dict()
+        self.redo(exchanges)
+        return state, exchanges
+
+    def redo(self, exchanges: list[Exchange]) -> None:
+        """Add the exchanges of :meth:`states` to the memories. A resumed run must have its gradients again."""
+        for index, memories, is_mean, is_unchanged in exchanges:
+            for channel, memory in zip(self._driver.engine.half.early_channels(index), memories, strict=True):
+                channel.keep()
+                channel.load(memory)
+            group = self._groups[index]
+            group.was_sent = True
+            group.is_mean = is_mean
+            if is_unchanged:
+                group.witness = Witness.among(group.parameters)
 
 
 def _average_gradients(parameters: list[Tensor], ranks: World, label: str) -> Comm[None]:

@@ -56,6 +56,8 @@ class ReplicaCheckpoints:
         self._restored: State | None = None
         self._restored_from = ""
         self._schedules: State | None = None
+        self.exchanges: list[Any] = []
+        """Those that waited for a step, until the gradients are back at the start of training."""
 
         # From state_dict() until save():
         self._showing = False
@@ -299,10 +301,12 @@ class ReplicaCheckpoints:
         manual = None
         if strategy.rhythm is not None:
             manual = {"rhythm": asdict(strategy.rhythm), "averages_early": engine.rules.averages_early}
+        of_engine, exchanges = (engine.state_dict(), []) if strategy._passes is None else strategy._passes.states()
         return {
             "state_dict": self._state_dict(),
             "manual": manual,
-            "engine": engine.state_dict(),
+            "engine": of_engine,
+            "exchanges": exchanges,
             "unstepped": strategy.left_out,
             "trained": strategy.trained,
             "freezing": strategy.freezing.state_dict(),
@@ -444,6 +448,7 @@ class ReplicaCheckpoints:
             with self.strategy.with_saved_parameters(state.get("unstepped", ()), state.get("trained", ())):
                 self._load_engine(state)
             self.strategy.freezing.load_state_dict(state.get("freezing"))
+            self.exchanges = state.get("exchanges", [])
         elif schedules is not None and self.strategy.engine is not None:
             self.strategy.engine.load_schedules(schedules)
 

@@ -489,7 +489,8 @@ class ReplicaStrategy(Collectives):
     def _share_start(self, module: LightningModule) -> None:
         """Broadcast the weights that training starts from. Collective."""
         own = _private_ddp.ignored(module)
-        if self.options_of_ddp.get("broadcast_buffers") is False:
+        given = self.options_of_ddp
+        if given.get("broadcast_buffers") is False and given.get("forward_sync_buffers") is None:
             own.update(dict(module.named_buffers()))
         with self._name_failed_rank("broadcast of the start"):
             share_start(module, own)
@@ -505,6 +506,9 @@ class ReplicaStrategy(Collectives):
         self._checkpoints.first_step = self._trainer.global_step
         self.rescued = None
         super().on_train_start()
+        exchanges, self._checkpoints.exchanges = self._checkpoints.exchanges, []
+        if self._passes is not None:
+            self._passes.redo(exchanges)
 
     @override
     def _start_training(self) -> None:
