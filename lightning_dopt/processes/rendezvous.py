@@ -104,28 +104,27 @@ def connecting(place: Place | None, timeout: timedelta, needs_gloo: bool) -> Ite
         return
     began = time.monotonic()
     blocked = ""
+    # Only the ports between rank 0 and each other rank are tried, so a route among the others may still be missing.
+    routes = f". {_ROUTES}" if not place.one_machine and place.size > 2 else ""
     awaited = _awaited_at_start(place)
     try:
         if not dist.is_initialized():
             addresses.clear()
         if not (dist.is_initialized() or place.one_machine):
-            with waiting_for(place.rank, awaited):
+            with waiting_for(place.rank, awaited + routes):
                 # This object has the server of the store, and must live until torch has joined that in the block.
                 check = _NetworkCheck(place, timeout)
                 check.choose_interfaces()
             blocked = check.try_ports(needs_gloo)
             awaited = f"the connections to {named([], place.rank, place.size)}"
-        if blocked:
-            awaited += f": {blocked}"
+        awaited += f": {blocked}" if blocked else routes
         with waiting_for(place.rank, awaited):
             yield
     except (RuntimeError, dist.DistError) as error:
         if isinstance(error, SyncError) or not _private.is_lost_connection(error):
             raise
         seconds = min(time.monotonic() - began, timeout.total_seconds())
-        advice = blocked or "start all processes with the same address, port and numbers of nodes and devices"
-        if not blocked and not place.one_machine and place.size > 2:
-            advice += f". {_ROUTES}"
+        advice = blocked or f"start all processes with the same address, port and numbers of nodes and devices{routes}"
         raise SyncError(
             f"rank {place.rank} of {place.size} could not connect to the others at {place} within {seconds:.0f} s: "
             f"{advice} ({first_line(error)})"
@@ -187,8 +186,6 @@ def _awaited_at_start(place: Place) -> str:
         text = f"rank 0 at {place}, or for other ranks to connect there"
     if not place.one_machine:
         text += "; start every machine with this MASTER_ADDR and MASTER_PORT, and with its own NODE_RANK"
-        if place.size > 2:
-            text += f". {_ROUTES}"
     return text
 
 

@@ -95,6 +95,26 @@ def test_a_pass_gets_the_mean_in_its_own_tensor_and_an_assigned_tensor_is_not_wr
     on_ranks(lambda _: fit(Holds(), METHODS["lossless"]()).weights)
 
 
+def test_a_checkpoint_between_an_exchange_and_its_step_changes_nothing(tmp_path):
+    class StepsLate(Manual):
+        def training_step(self, batch, index):
+            self.manual_backward(self.loss(batch))
+            if index == 1:
+                self.optimizers().step()
+                self.zero_grad()
+
+    def weights(*resumed, **options):
+        # A validation would clear the gradients.
+        return fit(StepsLate(), "compressed_ddp", *resumed, limit_val_batches=0, **options).weights
+
+    def job(_):
+        plain = weights()
+        assert torch.equal(weights(callbacks=[ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)]), plain)
+        assert torch.equal(weights(tmp_path / "epoch=0.ckpt"), plain)
+
+    on_ranks(job)
+
+
 def test_gradients_share_the_memory_of_their_bucket_only_on_request():
     class Counts(Regressor):
         def on_after_backward(self):

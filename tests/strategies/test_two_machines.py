@@ -8,6 +8,9 @@ import socket
 import subprocess
 import sys
 import time
+from contextlib import nullcontext
+from datetime import timedelta
+from unittest import mock
 
 import pytest
 import torch
@@ -103,6 +106,18 @@ def test_a_machine_alone_says_for_whom_it_waits(pair, monkeypatch, rank, whom):
     monkeypatch.setattr(reminder, "FIRST", 0.0)
     with on_machines(pair, lambda rank: fit(), [rank]) as processes:
         processes.wait_for(rank, f" s for {whom}", SOON)
+
+
+@pytest.mark.parametrize(("size", "is_advised"), [(2, False), (4, True)])
+def test_both_waits_of_the_start_advise_routes(monkeypatch, size, is_advised):
+    """In a star all reach rank 0 and its ports, and only the connections among the others hang."""
+    waits = []
+    monkeypatch.setattr(rendezvous, "waiting_for", lambda _, whom: nullcontext(waits.append(whom)))
+    monkeypatch.setattr(rendezvous, "_NetworkCheck", lambda *_: mock.Mock(try_ports=lambda _: ""))
+    monkeypatch.setattr(dist, "is_initialized", lambda: False)
+    with rendezvous.connecting(rendezvous.Place(1, size, "127.0.0.1", 1, False), timedelta(1), needs_gloo=True):
+        pass
+    assert ["ip route add" in whom for whom in waits] == [is_advised] * 2
 
 
 @pytest.mark.slow
