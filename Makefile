@@ -57,10 +57,10 @@ constraints: $(NEEDS)run  ## pin all packages that pyproject.toml needs; version
 	$(BIN)/python -m uv pip compile -q pyproject.toml --universal --python-version 3.10 --all-extras \
 		--group slow-tests --group installers --no-annotate --custom-compile-command "make constraints" -o constraints.txt
 
-run: $(NEEDS)run  ## time two hosted machines behind a slow link, and one machine, to the same loss
-	$(BIN)/python -m recipes.demo
+run: $(NEEDS)run  ## give two hosted machines behind a slow link, and one machine, the same time, and compare their losses
+	$(BIN)/python -m recipes.demo_same_time
 
-headline: $(NEEDS)run  ## the same three times, and write the median into the README and the manual; needs a quiet machine
+headline: $(NEEDS)run  ## time them to the same loss three times, and write the median into the README and the manual; needs a quiet machine
 	$(BIN)/python -m benchmarks.headline
 
 tables: $(NEEDS)recipes  ## measure all tables with a loss of slow_link again, after a change of its defaults

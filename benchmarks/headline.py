@@ -1,4 +1,4 @@
-"""``make headline``: run what ``make run`` runs, and put its result into the README and the manual.
+"""``make headline``: run ``python -m recipes.demo``, and put its result into the README and the manual.
 
 The result is stored in ``docs/_data/results/headline.json``. It holds times, so measure on a quiet machine.
 Even there they vary, and so does the loss of a hosted run. So the comparison is repeated, and the pages show the median.
@@ -40,7 +40,7 @@ def measure(options: list[str], repeats: int) -> Result:
     for _ in range(repeats):
         subprocess.run([sys.executable, *words], check=True)
         runs.append(json.loads((demo.OUT / "results.json").read_text()))
-    command = "make run"
+    command = "make headline"
     if options:
         command = shlex.join(["python", *words])
     return {

@@ -127,14 +127,18 @@ async def enclose(target: float, steps: int, train: Callable[[int], Awaitable[Tr
     return trainings
 
 
+def job_of(folder: Path, name: str, steps: int, job: Sequence[str], extra: Sequence[str], core: int = 0) -> Job:
+    """Return a training that logs under a name, and validates only at its end."""
+    length = [f"--trainer.max_steps={steps}", f"--trainer.val_check_interval={steps}"]
+    logs = [f"--trainer.logger.init_args.name={name}", "--trainer.callbacks+=lightning_dopt.callbacks.CommReport"]
+    return Job(folder, [*job, *logs, *extra, *length, "--trainer.check_val_every_n_epoch=null"], core)
+
+
 async def compare(steps: int, extra: list[str], *, job: Sequence[str] = SMALL, folder: Path = OUT) -> Comparison:
     """Run all trainings. The two kinds on one machine run side by side, each on its own core."""
 
     async def train(name: str, steps: int, method: Callable[[Job], Awaitable[Training]], core: int = 0) -> Training:
-        length = [f"--trainer.max_steps={steps}", f"--trainer.val_check_interval={steps}"]
-        logs = [f"--trainer.logger.init_args.name={name}", "--trainer.callbacks+=lightning_dopt.callbacks.CommReport"]
-        options = [*job, *logs, *extra, *length, "--trainer.check_val_every_n_epoch=null"]
-        training = await method(Job(folder / f"{name}_{steps}", options, core))
+        training = await method(job_of(folder / f"{name}_{steps}", name, steps, job, extra, core))
         print(f"  {LABELS[name]}: loss {training.loss:.3f} after {steps} steps in {training.seconds:.0f} s", flush=True)
         return training
 
@@ -155,45 +159,63 @@ def _absolute(word: str) -> str:
     return word
 
 
-def _write_report(found: Comparison) -> None:
+def write_report(folders: dict[str, Path]) -> None:
+    """Draw the curves of the trainings with these names."""
     from lightning_dopt.cli.report import report
 
-    longest = {"hosted": found.hosted, "ddp": found.ddp, "plain": found.plain[-1], "outer": found.outer[-1]}
-    logs = [str(OUT / f"{name}_{one.steps}" / "machine0" / "runs" / name) for name, one in longest.items()]
+    logs = [str(folder / "machine0" / "runs" / name) for name, folder in folders.items()]
     try:
         print("Training curves:", report([*logs, f"--mbit={MBIT}", f"-o={OUT / 'report.html'}"]))
     except ImportError as error:
         print(f"A page with the curves {error}")
 
 
-def main(extra: list[str]) -> None:
-    """Train, print the table, and save what was found."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", "--trainer.max_steps", type=int, default=STEPS, help="of the two machines")
-    given, extra = parser.parse_known_args(extra)
+def parse(words: list[str], description: str | None, steps: int) -> tuple[int, list[str]]:
+    """Return the steps of the two machines, and the options for ``dopt fit``."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--steps", "--trainer.max_steps", type=int, default=steps, help="of the two machines")
+    given, extra = parser.parse_known_args(words)
     if given.steps < 1:
         parser.error(f"--steps {given.steps}: must be at least 1")
     if system.IS_WINDOWS:
         parser.error("this demonstration needs Linux or macOS; on Windows, run it in WSL")
-    print(f"Training a small GPT several times, for five to ten minutes. The machines' output is in {OUT}.", flush=True)
     if len(cores()) < 2:
         print("This computer has one core, which the machines share, so the times cannot be compared.")
-    found = asyncio.run(compare(given.steps, [_absolute(word) for word in extra]))
+    return given.steps, [_absolute(word) for word in extra]
+
+
+def show(rows: list[list[str]]) -> None:
+    """Print a table."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     print()
-    for label, *cells in found.rows():
-        print(label.ljust(32) + "".join(cell.rjust(20) for cell in cells))
+    for label, *cells in rows:
+        print(label.ljust(widths[0]), *map(str.rjust, cells, widths[1:]), sep="    ")
+
+
+def main(extra: list[str]) -> None:
+    """Train, print the table, and save what was found."""
+    steps, extra = parse(extra, __doc__, STEPS)
+    print(f"Training a small GPT several times, for five to ten minutes. The machines' output is in {OUT}.", flush=True)
+    found = asyncio.run(compare(steps, extra))
+    show(found.rows())
     for paragraph in (found.sentence(), found.conditions(can_pin())):
         print(f"\n{textwrap.fill(paragraph, 100)}")
     (OUT / "results.json").write_text(json.dumps(asdict(found), indent=1) + "\n", encoding="utf-8")
     print(f"\nNumbers: {OUT / 'results.json'}")
-    _write_report(found)
+    longest = {"hosted": found.hosted, "ddp": found.ddp, "plain": found.plain[-1], "outer": found.outer[-1]}
+    write_report({name: OUT / f"{name}_{one.steps}" for name, one in longest.items()})
 
 
-if __name__ == "__main__":
+def run(demo: Callable[[list[str]], None], words: list[str]) -> None:
+    """Run a demonstration, and end without a traceback if a training fails or the user stops it."""
     try:
-        main(sys.argv[1:])
+        demo(words)
     except TrainingError as error:
         raise SystemExit(str(error)) from None
     except KeyboardInterrupt:
         print("\nstopped", file=sys.stderr)
         raise SystemExit(130) from None
+
+
+if __name__ == "__main__":
+    run(main, sys.argv[1:])

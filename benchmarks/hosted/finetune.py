@@ -1,4 +1,4 @@
-"""``python -m benchmarks.hosted.finetune``: the comparison of ``make run`` for the README's model and recipe.
+"""``python -m benchmarks.hosted.finetune``: the comparison of ``make headline`` for the README's model and recipe.
 
 The text is Tiny Shakespeare, from the folder that ``DOPT_BENCHMARK_DATA`` names. No training reads a block of it twice, so the
 model cannot learn it by heart. Each machine is one CPU core, so measure on a quiet computer.

@@ -1,4 +1,4 @@
-"""The headline of the README and of the manual is the result of ``make run``."""
+"""The headline of the README and of the manual is the result of ``make headline``."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ from tests.support.virtual_store import run_virtually
 @pytest.mark.parametrize("page", [*headline.PAGES, headline.METHOD], ids=["README", "index", "method"])
 def test_the_headline_is_not_stale(page):
     result = json.loads(headline.RESULT.read_text())
-    assert result["command"] == "make run"
+    assert result["command"] == "make headline"
     assert headline.filled(page, result) == page.read_text(), "run python -m benchmarks.headline --redraw"
 
 
@@ -31,7 +31,7 @@ def test_table_sentence_and_plot_have_the_same_figures():
     )
     lucky, unlucky = (replace(found, hosted=Training(300, seconds, 1.8)) for seconds in (15.0, 50.0))
     runs = json.loads(json.dumps([asdict(each) for each in (lucky, unlucky, found)]))
-    result = {"command": "make run", "cores": 2, "python": "3.11", "runs": runs}
+    result = {"command": "make headline", "cores": 2, "python": "3.11", "runs": runs}
     for page in headline.PAGES:
         text = headline.filled(page, result)
         assert "in 30 s. For the same loss, one machine needs 80 s, or more than 45 s with our outer step" in text

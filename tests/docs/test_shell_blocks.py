@@ -67,7 +67,7 @@ NOT_HERE = {
     "make gpu": "needs a GPU",
     "python -m benchmarks.gpu --rows diloco": "needs a GPU; tests/benchmarks/test_gpu_program.py adds `--device cpu`",
     "make gpu DEVICE=cpu": "takes long; tests/benchmarks/test_gpu_program.py runs one row of its program",
-    "make run": "takes ten minutes of a quiet machine; `make headline` measures with the same job",
+    "make run": "takes minutes of a quiet machine; tests/recipes/test_demo_same_time.py runs it in small",
     "make test": "is this suite",
 }
 """Commands of the linked guides that no test runs as typed, each with the reason."""
