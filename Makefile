@@ -29,7 +29,7 @@ packages = $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('pl
 # DEVICE=cpu runs the same in small where there is no GPU.
 DEVICE ?= cuda
 
-.PHONY: install constraints run test test-hosted test-slice test-all pretrained check lint bench gpu docs wheel-env wheel wheel-jobs \
+.PHONY: install constraints run test test-rest test-hosted test-slice test-all pretrained check lint bench gpu docs wheel-env wheel wheel-jobs \
 	oldest oldest-env oldest-slice oldest-qlora newest headline tables projects projects-env peers peers-env sweeps chaos windows windows-join clean
 
 # A target that depends on $(NEEDS)NAME gets the packages of needs_NAME. The file says that they are installed.
@@ -72,9 +72,14 @@ SLICE ?= $(shell expr $$(cat .ci/slice) % 10)
 
 SUITE = $(if $(SUITE_TMPDIR),TMPDIR=$(SUITE_TMPDIR)) OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --all-extras $(PARALLEL)
 ONLY_SLOW := -m "slow and not smoke and not pretrained"
+NOT_SLOW := -m "(not slow or smoke) and not pretrained"
+METHODS := $(addprefix tests/,strategies contracts plans compress topology combine outer lowrank callbacks)
 
-test: $(NEEDS)test  ## the quick cases, a fit and resume of each family, a hosted run, and the frozen files of releases
-	$(SUITE) -m "(not slow or smoke) and not pretrained"
+test: $(NEEDS)test  ## the quick cases of the methods and their parts, and a fit and resume of each family
+	$(SUITE) $(NOT_SLOW) $(METHODS)
+
+test-rest: $(NEEDS)test  ## the other quick cases, with the engine, recipes, a hosted run, and the frozen files of releases
+	$(SUITE) $(NOT_SLOW) $(addprefix --ignore=,$(METHODS))
 
 test-hosted: $(NEEDS)test  ## the slow cases of hosted runs
 	$(SUITE) $(ONLY_SLOW) tests/sites
@@ -155,9 +160,9 @@ wheel-jobs: wheel-env  ## the same with the other jobs for users' data; JOBS=FIL
 # These install Windows' Python and torch into .venv-wine. They need micromamba, and Debian's wine, wine64 and binutils.
 UNDER_WINE = OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -q tests/windows/under_wine.py
 
-windows: $(NEEDS)test  ## under Wine, from the wheel: hosted runs with Linux, the tutorial, and the cases of `make test`
+windows: $(NEEDS)test  ## under Wine, from the wheel: hosted runs with Linux, the tutorial, and the quick cases
 	$(UNDER_WINE)
-	$(BIN)/python -m tests.windows -q -ra --timeout 900 $(PARALLEL) -m "(not slow or smoke) and not pretrained"
+	$(BIN)/python -m tests.windows -q -ra --timeout 900 $(PARALLEL) $(NOT_SLOW)
 
 windows-join: $(NEEDS)test  ## one of these runs
 	$(UNDER_WINE) -k joins_linux

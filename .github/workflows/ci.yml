@@ -41,7 +41,7 @@ jobs:
         slice: [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]
         include:
           - targets: lint docs wheel
-          - targets: test
+          - targets: test test-rest
           - targets: test-hosted
     env:
       SLICE: ${{ matrix.slice }}

@@ -1,4 +1,4 @@
-"""Run the cases of ``make test`` under Wine, from the wheel. The arguments are those of pytest."""
+"""Run the quick cases under Wine, from the wheel. The arguments are those of pytest."""
 
 import shutil
 import subprocess
