@@ -23,15 +23,16 @@ from benchmarks.support.search import best_rate
 from recipes.papers.llm import low_rank
 
 NARROW = "dense, narrow"
+PLAIN = "plain low rank"
 MODELS = ("dense", NARROW, "diagonal", "CR-Net")
 LONGER = "dense, narrow, in the diagonal's time"
 """It gets as many more steps as its steps are faster."""
 ROWS = (*MODELS[:2], LONGER, *MODELS[2:])
 WIDE = 512
-"""A width at which the diagonal uses its thin factors. Only its costs are measured."""
-HIDDEN = {64: 172, 128: 344, WIDE: 1376}
+"""A width of which only the costs are measured."""
+HIDDEN = {64: 172, 128: 344, 256: 688, WIDE: 1376}
 """The width of the feed-forward layer for each width of the dense model."""
-FIRST_RATES = {64: 12e-3, 128: 6e-3}
+FIRST_RATES = {64: 12e-3, 128: 6e-3, 256: 3e-3}
 COMMON = {"layers": 4, "heads": 4, "context": 64, "batch": 8, "rank": 0.25}
 TRAINING = {"steps": 800, "warmup": 80, "val_batches": 48, "device": "cpu"}
 SEEDS = (1, 2, 3)
@@ -90,28 +91,28 @@ def costs(text: Text, width: int, models: tuple[str, ...] = MODELS, steps: int =
     return found
 
 
+def _loss_and_setting(runs: list[Result]) -> list[str]:
+    if len(runs) < len(SEEDS):
+        return ["not trained", ""]
+    losses = [run["loss"] for run in runs]
+    loss = f"{statistics.mean(losses):.3f} ± {statistics.stdev(losses):.3f}"
+    return [loss, f"{runs[0]['rate']:g}, {runs[0]['share']:g}"]
+
+
 def table() -> tables.Table:
     """The losses of the reported seeds, with time and memory against the narrow model."""
     stored = tables.stored("lowrank_scratch")
     rows = []
-    for width in FIRST_RATES:
+    for width in HIDDEN:
         cost = stored[f"{width}; costs"]
         cost[LONGER] = cost[NARROW] | {"time": cost["diagonal"]["time"]}
-        for name in ROWS:
+        for name in (*ROWS[:3], PLAIN, *ROWS[3:]):
             starts = tuple(f"{width}; {name}; seed {seed};" for seed in SEEDS)
             runs = [run for key, run in stored.items() if key.startswith(starts)]
-            if len(runs) < len(SEEDS):
+            if name not in cost or (name == LONGER and not runs):
                 continue
-            losses = [run["loss"] for run in runs]
-            loss = f"{statistics.mean(losses):.3f} ± {statistics.stdev(losses):.3f}"
-            setting = f"{runs[0]['rate']:g}, {runs[0]['share']:g}"
-            memory = cost[name]["bytes"] / cost[NARROW]["bytes"]
-            ratios = [f"{cost[name]['time']:.2f}", f"{memory:.2f}"]
-            rows.append([width, name, f"{cost[name]['weights']:,}", loss, setting, *ratios])
-    cost = stored[f"{WIDE}; costs"]
-    for name, own in cost.items():
-        ratios = [f"{own['time']:.2f}", f"{own['bytes'] / cost[NARROW]['bytes']:.2f}"]
-        rows.append([WIDE, name, f"{own['weights']:,}", "not trained", "", *ratios])
+            ratios = [f"{cost[name]['time']:.2f}", f"{cost[name]['bytes'] / cost[NARROW]['bytes']:.2f}"]
+            rows.append([width, name, f"{cost[name]['weights']:,}", *_loss_and_setting(runs), *ratios])
     columns = ["width", "model", "weights", "validation loss", "learning rate, share", "time", "memory"]
     command = "python -m benchmarks.lowrank.scratch tinyshakespeare/input.txt"
     spread = "mean and standard deviation of three seeds; time is the median of seven turns, and memory is exact"
@@ -130,7 +131,7 @@ def main() -> None:
     cut = len(whole) * 9 // 10
     text = whole[:cut], whole[cut:]
     runs = Runs(tables.RESULTS / "lowrank_scratch.json", COMMON | TRAINING | {"bytes": len(whole)})
-    runs.result(f"{WIDE}; costs", costs, text, WIDE, (NARROW, "plain low rank", "diagonal"), 3)
+    runs.result(f"{WIDE}; costs", costs, text, WIDE, (NARROW, PLAIN, "diagonal"), 3)
     for width in args.widths:
         for name in args.models:
             tune_and_repeat(runs, text, width, name)
