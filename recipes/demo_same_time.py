@@ -20,7 +20,9 @@ from ._common.demo_link import NOT_EMULATED, Link
 from ._common.demo_machines import Job, Training
 from .demo import LABELS, MBIT, OUT, ROUND_TRIP_MS, SMALL, job_of, parse, run, show, write_report
 
-STEPS = 240
+STEPS = 480
+JOB = [*SMALL, "--model.n_layer=2"]
+"""Half the layers, so that enough steps fit. After 240 steps with all four, one machine with the outer step was still ahead."""
 _MOST_STEPS = 100
 """How many times the steps of the two machines one machine may take. Its time ends long before."""
 _DEADLINE = "lightning_dopt.recipes.demo_deadline.Deadline"
@@ -28,12 +30,12 @@ _DEADLINE = "lightning_dopt.recipes.demo_deadline.Deadline"
 
 async def compare(steps: int, extra: list[str], folder: Path = OUT) -> dict[str, Training]:
     """Run the three trainings. The two on one machine run side by side, each on its own core."""
-    hosted = await job_of(folder / "hosted", "hosted", steps, SMALL, extra).hosted(Link(MBIT, ROUND_TRIP_MS))
+    hosted = await job_of(folder / "hosted", "hosted", steps, JOB, extra).hosted(Link(MBIT, ROUND_TRIP_MS))
     print(f"  {LABELS['hosted']} have taken {hosted.seconds:.0f} s; now one machine gets that time", flush=True)
     deadline = [f"--trainer.callbacks+={_DEADLINE}", f"--trainer.callbacks.seconds={hosted.seconds}"]
 
     def alone(name: str, core: int) -> Job:
-        return job_of(folder / name, name, _MOST_STEPS * steps, SMALL, [*extra, *deadline], core)
+        return job_of(folder / name, name, _MOST_STEPS * steps, JOB, [*extra, *deadline], core)
 
     plain, outer = await asyncio.gather(alone("plain", 0).plain(), alone("outer", 1).hosted())
     return {"plain": plain, "outer": outer, "hosted": hosted}

@@ -46,7 +46,9 @@ MANY = Grid(
     },
     ("ddp", "fp16", "powersgd", "fast_gossip", "usual_rounds"),
 )
-GRIDS = (SMALL, WIDE, MANY)
+LONG = Grid(("llama on 16", "long llama on 16"), {"link 4": Place(4)}, (*MANY.methods, "adaptive"))
+MUON = Grid(("llama", "llama with muon"), LONG.places, LONG.methods)
+GRIDS = (SMALL, WIDE, MANY, LONG, MUON)
 
 
 @dataclass(frozen=True)
@@ -119,12 +121,6 @@ def _hooks(job: str, place: Place, timed: Callable[[Option], Timed]) -> list[Tim
     too_low = max((rank for rank, each in single.items() if each.steps > 2 * ddp.steps), default=0)
     higher = search([rank for rank in ranks if rank > too_low], 2 * best, _HOOK_PASSES)
     return [*single.values(), *higher.values()]
-
-
-def is_trained(job: str, place: Place, method: str) -> bool:
-    """Return whether a cell of ours has its runs. The baselines must have theirs."""
-    ours = [] if method in FREE else options(JOBS[job], place)[method]
-    return all(f"{job}: {option.setting.name}" in whole_runs.read(runs.FILE) for option in ours)
 
 
 def fastest(job: str, place: Place, method: str) -> Timed:

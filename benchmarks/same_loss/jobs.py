@@ -11,10 +11,12 @@ import lightning as L  # noqa: N812
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from benchmarks.second_machine import other_models
 from benchmarks.second_machine.jobs import Batch, _cifar, _file, _Logits, _windows
+from lightning_dopt.optim import Combined
 
 MACHINES = 4
 WARMUP = 20
@@ -38,6 +40,7 @@ class Job:
         most_steps: A run that needs more has failed.
         validate_every: Steps between two validations, without accumulation.
         mostly_tables: Whether most weights lie in embedding tables, which a forecast cannot see from their shapes.
+        with_muon: Whether torch's Muon trains the matrices of the blocks, with updates as large as AdamW's.
     """
 
     title: str
@@ -53,6 +56,7 @@ class Job:
     most_steps: int = 1200
     validate_every: int = 24
     mostly_tables: bool = False
+    with_muon: bool = False
 
 
 @functools.cache
@@ -62,7 +66,7 @@ def shapes_of(job: Job) -> dict[str, tuple[int, ...]]:
 
 
 class Module(L.LightningModule):
-    """Trains with AdamW at a constant learning rate, after a warm-up."""
+    """Trains at a constant learning rate, after a warm-up."""
 
     def __init__(self, job: Job, lr: float) -> None:
         super().__init__()
@@ -80,12 +84,18 @@ class Module(L.LightningModule):
         self.log("loss", self.training_step(batch), batch_size=len(batch[0]))
 
     def configure_optimizers(self) -> Any:
-        trained = [weight for weight in self.parameters() if weight.requires_grad]
+        named = {name: weight for name, weight in self.named_parameters() if weight.requires_grad}
+        of_muon = [name for name in named if self.job.with_muon and name.endswith("_proj.weight")]
+        matrices = [named.pop(name) for name in of_muon]
+        trained = named.values()
         groups = [
             {"params": [weight for weight in trained if weight.dim() > 1], "weight_decay": self.job.weight_decay},
             {"params": [weight for weight in trained if weight.dim() < 2], "weight_decay": 0.0},
         ]
-        optimizer = torch.optim.AdamW(groups, self.lr, betas=(0.9, self.job.beta2), fused=True)
+        optimizer: Optimizer = torch.optim.AdamW(groups, self.lr, betas=(0.9, self.job.beta2), fused=True)
+        if matrices:
+            muon = torch.optim.Muon(matrices, self.lr, self.job.weight_decay, adjust_lr_fn="match_rms_adamw")
+            optimizer = Combined(muon, optimizer)
         warmup = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1.0, (step + 1) / WARMUP))
         return [optimizer], [{"scheduler": warmup, "interval": "step"}]
 
@@ -170,3 +180,5 @@ def _on_sixteen(job: Job) -> Job:
 
 
 JOBS |= {f"{name} on 16": _on_sixteen(JOBS[name]) for name in ("llama", "convnet")}
+JOBS["long llama on 16"] = replace(JOBS["llama on 16"], target=2.0, validate_every=24)
+JOBS["llama with muon"] = replace(JOBS["llama"], title="Llama with Muon", lr=8e-3, accumulated=(1, 3), with_muon=True)

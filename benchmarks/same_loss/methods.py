@@ -78,16 +78,16 @@ def options(job: Job, place: Place) -> dict[str, list[Option]]:
         "gossip": [Option(Setting("gossip", plans.gossip(order="awc")))],
         "fast_gossip": [Option(Setting("fast_gossip", plans.fast_gossip(order="awc")))],
         "quarters": [Option(Setting("fast_gossip in quarters", plans.fast_gossip(order="awc", sync_every=4)))],
-        "adaptive": [compressed(adaptive_codec(shapes, place.link))],
+        "adaptive": [compressed(adaptive_codec(shapes, place.link, job.machines))],
         "int8": [compressed(dopt.Int8())],
         "int4": [compressed(dopt.Int4())],
         "outer": [Option(Setting("outer step of slow_link", outer, is_linear=True), in_fp16=True, sends_as=DDP)],
     }
 
 
-def adaptive_codec(shapes: Shapes, link: float) -> Compressor:
+def adaptive_codec(shapes: Shapes, link: float, machines: int = MACHINES) -> Compressor:
     """Return the rung that the forecast of ``adaptive_ddp`` settles on."""
-    codec = forecast(plans.adaptive_ddp(), MACHINES, shapes, 8, link_of(shapes, link), 1.0).codec
+    codec = forecast(plans.adaptive_ddp(), machines, shapes, 8, link_of(shapes, link), 1.0).codec
     assert codec is not None
     return codec
 

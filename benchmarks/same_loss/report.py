@@ -9,7 +9,7 @@ from statistics import fmean, stdev
 from typing import Any
 
 from benchmarks import tables
-from benchmarks.same_loss.cells import MANY, SMALL, Grid, fastest, is_trained, ratio
+from benchmarks.same_loss.cells import LONG, MANY, MUON, SMALL, Grid, fastest, ratio
 from benchmarks.same_loss.clock import Place
 from benchmarks.same_loss.jobs import JOBS
 from benchmarks.same_loss.methods import FREE, TITLES
@@ -25,14 +25,10 @@ def times(grid: Grid, corner: str) -> tables.Table:
     """The time of each method at each place."""
     rows = []
     for method in grid.methods:
-        ratios = [[_ratio_cell(job, place, method) for job in grid.jobs] for place in grid.places.values()]
+        ratios = [[f"{ratio(job, place, method):.2f}" for job in grid.jobs] for place in grid.places.values()]
         rows.append([TITLES[method], *map(" / ".join, ratios)])
     clock = f"{SIMULATED}, and a modelled clock"
     return tables.Table([corner, *grid.places], rows, COMMAND, clock, "means of three seeds")
-
-
-def _ratio_cell(job: str, place: Place, method: str) -> str:
-    return f"{ratio(job, place, method):.2f}" if is_trained(job, place, method) else "-"
 
 
 def steps() -> tables.Table:
@@ -40,7 +36,7 @@ def steps() -> tables.Table:
     results = tables.stored("same_loss")
     cells = itertools.product(SMALL.jobs, SMALL.places.values(), SMALL.methods)
     rows = []
-    for setting in sorted({fastest(*cell).option.setting.name for cell in cells if is_trained(*cell)}):
+    for setting in sorted({fastest(*cell).option.setting.name for cell in cells}):
         rows.append([setting, *(_steps_cell(results.get(f"{job}: {setting}")) for job in JOBS)])
     columns = ["setting", *(f"{job.title}, to {job.target:g}" for job in JOBS.values())]
     return tables.Table(columns, rows, COMMAND, SIMULATED, f"{THREE_SEEDS}, with the learning rate in brackets")
@@ -51,6 +47,8 @@ def all_tables() -> dict[str, tables.Table]:
     return {
         "times": times(SMALL, "steps that sending the model takes"),
         "many": times(MANY, "16 machines, Llama / ConvNet"),
+        "long": times(LONG, "Llama on 16 machines, to 2.22 / to 2.0"),
+        "muon": times(MUON, "Llama on four machines, with AdamW / with Muon"),
         "steps": steps(),
     }
 
