@@ -22,7 +22,7 @@ from .demo import LABELS, MBIT, OUT, ROUND_TRIP_MS, SMALL, job_of, parse, run, s
 
 STEPS = 480
 JOB = [*SMALL, "--model.n_layer=2"]
-"""Half the layers, so that enough steps fit. After 240 steps with all four, one machine with the outer step was still ahead."""
+"""Half the layers, so that enough steps fit. In a run of 240 steps, a second machine need not pay off."""
 _MOST_STEPS = 100
 """How many times the steps of the two machines one machine may take. Its time ends long before."""
 _DEADLINE = "lightning_dopt.recipes.demo_deadline.Deadline"

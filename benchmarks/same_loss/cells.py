@@ -46,8 +46,8 @@ MANY = Grid(
     },
     ("ddp", "fp16", "powersgd", "fast_gossip", "usual_rounds"),
 )
-LONG = Grid(("llama on 16", "long llama on 16"), {"link 4": Place(4)}, (*MANY.methods, "adaptive"))
-MUON = Grid(("llama", "llama with muon"), LONG.places, LONG.methods)
+LONG = Grid(("long llama on 16",), {"link 4": Place(4)}, (*MANY.methods, "adaptive"))
+MUON = Grid(("llama with muon",), LONG.places, LONG.methods)
 GRIDS = (SMALL, WIDE, MANY, LONG, MUON)
 
 

@@ -47,8 +47,8 @@ def all_tables() -> dict[str, tables.Table]:
     return {
         "times": times(SMALL, "steps that sending the model takes"),
         "many": times(MANY, "16 machines, Llama / ConvNet"),
-        "long": times(LONG, "Llama on 16 machines, to 2.22 / to 2.0"),
-        "muon": times(MUON, "Llama on four machines, with AdamW / with Muon"),
+        "long": times(LONG, "Llama on 16 machines, to 2.0"),
+        "muon": times(MUON, "Llama on four machines, with Muon"),
         "steps": steps(),
     }
 
