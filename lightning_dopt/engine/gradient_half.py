@@ -301,7 +301,7 @@ class GradientHalf:
             gradient.runner.rounds += 1
 
     def early_channels(self, group: int) -> list[Channel]:
-        """Return the channels whose memories :meth:`run_early` changes."""
+        """Return the channels with the memories that :meth:`run_early` changes."""
         return [lane.channel for gradient in self._early_runners(group) for lane in gradient.runner.lanes]
 
     def on_any_rank(self, flags: Tensor) -> Comm[Tensor]:

@@ -465,9 +465,8 @@ def test_the_package_installs_as_typed(page, tmp_path):
     setuptools = metadata.distribution("setuptools")
     for name in {file.parts[0] for file in setuptools.files}:
         (builder / name).symlink_to(setuptools.locate_file(name))
-    programs = (
-        tmp_path / "bin"
-    )  # not the folder of this interpreter, whose pip would install into the tests' environment
+    # The pip beside this interpreter would install into the tests' environment.
+    programs = tmp_path / "bin"
     programs.mkdir()
     (programs / "python3").symlink_to(Path(sys.executable).resolve())
     env = {"PATH": os.pathsep.join([str(programs), os.defpath]), "HOME": str(tmp_path), "PIP_REQUIRE_VIRTUALENV": "1"}
@@ -477,7 +476,7 @@ def test_the_package_installs_as_typed(page, tmp_path):
     lines = [line for line in guides.in_shell_blocks(page) + guides.outside_shell_blocks(page) if installs(page, line)]
     script = ["git init -q origin", "git -C origin add .", "git -C origin -c user.name=a -c user.email=a commit -qm a"]
     for line in lines:
-        if line.startswith("git clone"):  # a page may begin anew for another system
+        if line.startswith("git clone"):  # a page may begin again for another system
             script.append('cd "$(mktemp -d "$HOME/XXXXXX")"')
         # In a list with &&, only the last failure would end the script.
         script += line.replace("URL", f"file://localhost{origin}").split(" && ")
