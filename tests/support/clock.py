@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -9,6 +10,11 @@ from types import ModuleType
 from unittest import mock
 
 import pytest
+
+from lightning_dopt._utils.patch import patched
+from lightning_dopt.comm.world import Comm
+from lightning_dopt.engine.link_fitter import LinkFitter
+from lightning_dopt.sync import ladder, short_rounds
 
 real_time = pytest.mark.flaky(reruns=2)
 """For tests of timers and of races between threads, which a busy machine can fail. Only these run again, and are listed."""
@@ -37,6 +43,23 @@ def virtual_time(*modules: ModuleType) -> Iterator[VirtualTime]:
         for module in modules:
             stack.enter_context(mock.patch.object(module, "time", clock))
         yield clock
+
+
+def ignore_load() -> None:
+    """On the real clock, let rounds that fit the link measure it, but keep their rung.
+
+    A busy machine looks like a slow link, and two runs that a test compares would then take different rounds.
+    """
+    observe = LinkFitter._observe
+
+    def observe_patiently(fitter: LinkFitter) -> Comm[None]:
+        # Simulated ranks take turns at each wait, which must not lie within the patch.
+        yield from fitter.wait_pending()
+        tolerated = math.inf if fitter.world.clock is None else ladder.LOST
+        with patched(ladder, LOST=tolerated), patched(short_rounds, LOST=tolerated):
+            yield from observe(fitter)
+
+    LinkFitter._observe = observe_patiently
 
 
 def until(condition: Callable[[], object], timeout: float = 50.0) -> None:

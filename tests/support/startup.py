@@ -22,6 +22,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.trainer.connectors.logger_connector.result import _ResultMetric
 
 from lightning_dopt import CompressedDDPStrategy, DiLoCoStrategy, SlowLinkStrategy
+from tests.support.clock import ignore_load
 from tests.support.full import FULL
 from tests.support.ports import free_port
 from tests.support.trainer_tools import Regressor, regression, trainer
@@ -50,6 +51,7 @@ def prepare_for_forks() -> None:
     # Autograd counts devices at its first backward. Compilers register some, after which forks could not train.
     torch.zeros(1, requires_grad=True).sum().backward()
     skip_idle_work()
+    ignore_load()
 
 
 def skip_idle_work() -> None:
