@@ -10,9 +10,11 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, IterableDataset
 
+from lightning_dopt._utils.tensors import map_tensors
 from lightning_dopt.strategies.pipeline.checks import own_names
-from lightning_dopt.strategies.pipeline.runtime import Call, SimulatedPipeline, cut, make_program
+from lightning_dopt.strategies.pipeline.runtime import Call, SimulatedPipeline, cut, family_check, make_program
 from lightning_dopt.strategies.pipeline.runtime.found import find_family
+from lightning_dopt.strategies.pipeline.runtime.found_stage import found_stages
 from tests.lowrank.families import FAMILIES, TEXT, TOKENS, from_transformers
 from tests.support.trainer_tools import flat, on_ranks, trainer
 from tests.support.versions import SPLIT_MODELS
@@ -143,6 +145,30 @@ class TestTransformers:
         with torch.device("meta"):
             empty = FAMILIES["Mixtral"][0]()
         assert find_family(empty, PADDED).groups == find_family(FAMILIES["Mixtral"][0](), PADDED).groups
+
+    def test_a_large_model_is_compared_at_a_small_width(self, monkeypatch):
+        model = from_transformers("LlamaForCausalLM", TEXT | {"vocab_size": 4000})[0]()
+        monkeypatch.setattr(family_check, "_MOST_WEIGHTS", model.num_parameters() - 1)
+        staged = []
+
+        def stages_of(family, starts):
+            staged.append(family.frame.model)
+            return found_stages(family, starts)
+
+        def wrong_stages_of(family, starts):
+            first, *others = found_stages(family, starts)
+            first.register_forward_hook(lambda stage, inputs, passed: map_tensors(passed, torch.neg))
+            return [first, *others]
+
+        monkeypatch.setattr(family_check, "found_stages", stages_of)
+        cut(model, 2, example=PADDED)
+        (narrow,) = staged
+        assert narrow.num_parameters() < model.num_parameters() / 4
+        assert (len(narrow.model.layers), model.config.vocab_size) == (len(model.model.layers), 4000)
+
+        monkeypatch.setattr(family_check, "found_stages", wrong_stages_of)
+        with pytest.raises(ValueError, match="differs from that of the uncut model"):
+            cut(model, 2, example=PADDED)
 
     def test_a_loss_over_the_routers_of_all_blocks_is_refused(self):
         model = FAMILIES["Mixtral"][0]()
