@@ -2,15 +2,17 @@
 
 from functools import partial
 
-from tests.releases import compared, low_rank, servers, settled, shards, shares, two_nodes
+from tests.releases import compared, low_rank, new_names, servers, settled, shards, shares, two_nodes
 from tests.releases.archives import freeze
 
 
 def main():
-    for module in (two_nodes, low_rank, servers, shards, shares):
+    for module in (two_nodes, low_rank, servers, shards, shares, new_names):
         freeze(module.FILE, module.files)
     freeze(low_rank.FILE_OF_SVD, partial(low_rank.files, methods=low_rank.WITH_SVD, init="svd"))
-    freeze(low_rank.FILE_OF_DIAGONAL, partial(low_rank.files, methods=["diagonal"]))
+    for file in low_rank.FILES_OF_DIAGONAL.values():
+        freeze(file, partial(low_rank.files, methods=["diagonal"]))
     freeze(settled.FILE_OF_0_6, settled.files)
+    freeze(settled.FILE_OF_0_7, partial(settled.files, names=settled.NEW_IN_0_7))
     for file in compared.FILES.values():
         freeze(file, compared.files)

@@ -1,4 +1,4 @@
-"""The plans that 0.5.0 and 0.6.0 ran for each name of a method, on three layouts, with and without the Trainer's clipping.
+"""The plans that releases since 0.5.0 ran for each name of a method, on three layouts, with and without the Trainer's clipping.
 
 The commit that added the archive of 0.5.0 has the code that wrote it, which reaches into that release.
 """
@@ -19,6 +19,8 @@ from tests.releases.servers import WithTables
 
 FILE = FROZEN / "0.5.0" / "plans.zip"
 FILE_OF_0_6 = FROZEN / "0.6.0" / "plans.zip"
+FILE_OF_0_7 = FROZEN / "0.7.0" / "plans.zip"
+NEW_IN_0_7 = ("adaptive_ddp", "fast_gossip")
 LAYOUTS = ((1, 4), (2, 2), (4, 1))
 """Nodes, and the devices of each."""
 CLIPS = (None, 0.5)
@@ -37,8 +39,8 @@ def plans(file=FILE):
     return json.loads(zipfile.ZipFile(file).read("plans.json"))
 
 
-def files(folder):
-    names = sorted({key.split()[0] for key in plans()})
+def files(folder, names=None):
+    names = names or sorted({key.split()[0] for key in plans()})
     model = module()
     found = {}
     for name, (nodes, devices), clip in itertools.product(names, LAYOUTS, CLIPS):

@@ -11,14 +11,14 @@ import torch
 from lightning_dopt import export, lowrank
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.comparison.records import Records
-from tests.releases import compared, low_rank, servers, shares, two_nodes
+from tests.releases import compared, low_rank, new_names, servers, shares, two_nodes
 from tests.releases.archives import contents
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.filterwarnings("ignore")]
 
 LOW_RANK = [pytest.param(low_rank.FILE, method, {}, id=method) for method in low_rank.METHODS]
 LOW_RANK += [pytest.param(low_rank.FILE_OF_SVD, name, {"init": "svd"}, id=f"{name}-svd") for name in low_rank.WITH_SVD]
-LOW_RANK += [pytest.param(low_rank.FILE_OF_DIAGONAL, "diagonal", {}, id="diagonal")]
+LOW_RANK += [pytest.param(file, "diagonal", {}, id=f"diagonal-{v}") for v, file in low_rank.FILES_OF_DIAGONAL.items()]
 
 
 @pytest.mark.parametrize(("file", "method", "options"), LOW_RANK)
@@ -45,7 +45,7 @@ def test_low_rank_models_load_export_and_resume(task, file, method, options, tmp
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", [two_nodes, servers, shares], ids=["0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("release", [two_nodes, servers, shares, new_names], ids=["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
 def test_runs_on_several_nodes_end_at_the_weights_of_their_release(release, tmp_path):
     zipfile.ZipFile(release.FILE).extractall(tmp_path)
     expected = json.loads((tmp_path / "weights.json").read_text())

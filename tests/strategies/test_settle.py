@@ -62,6 +62,13 @@ def test_each_name_runs_the_plan_of_the_release_in_the_trainer_and_in_other_loop
             assert as_of_0_6(plan) == released(settled.FILE_OF_0_6)[f"{name} {nodes} {devices} {clip}"]
 
 
+@pytest.mark.parametrize("name", settled.NEW_IN_0_7)
+def test_each_later_name_runs_the_plan_of_its_release(name):
+    for (nodes, devices), clip in itertools.product(settled.LAYOUTS, settled.CLIPS):
+        plan = settle(given_by(StrategyRegistry.get(name)), facts(nodes, devices, clip))
+        assert identity(plan) == released(settled.FILE_OF_0_7)[f"{name} {nodes} {devices} {clip}"]
+
+
 @pytest.mark.parametrize("name", names_of_release())
 def test_a_resume_on_any_layout_recovers_the_stored_plan_unless_its_replicas_would_span_machines(name):
     given = given_by(StrategyRegistry.get(name))
