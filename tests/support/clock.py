@@ -13,6 +13,7 @@ import pytest
 
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.comm.world import Comm
+from lightning_dopt.engine.forecast.world import AllRanks
 from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.sync import ladder, short_rounds
 
@@ -55,7 +56,9 @@ def ignore_load() -> None:
     def observe_patiently(fitter: LinkFitter) -> Comm[None]:
         # Simulated ranks take turns at each wait, which must not lie within the patch.
         yield from fitter.wait_pending()
-        tolerated = math.inf if fitter.world.clock is None else ladder.LOST
+        # A forecast has no clock of its own either, but a virtual one for each rank.
+        is_virtual = fitter.world.clock is not None or isinstance(fitter.world, AllRanks)
+        tolerated = ladder.LOST if is_virtual else math.inf
         with patched(ladder, LOST=tolerated), patched(short_rounds, LOST=tolerated):
             yield from observe(fitter)
 
