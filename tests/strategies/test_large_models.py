@@ -3,7 +3,7 @@
 import logging
 import os
 import signal
-import time
+import threading
 
 import jsonargparse
 import pytest
@@ -17,6 +17,7 @@ import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.processes import stop_signal
+from lightning_dopt.processes.stop_step import StepAgreement
 from lightning_dopt.strategies.base import consensus
 from tests.support.trainer_tools import Regressor, flat, on_ranks, regression, trainer
 
@@ -95,12 +96,14 @@ def test_attach_shows_the_shared_model_unless_the_mean_is_asked_for(monkeypatch)
         with dopt.attach(model, optimizer, **options) as run:
             model(torch.full((1, 4), 1.0 + rank)).sum().backward()
             optimizer.step()
+            begun = run.ledger.total
             with run.mean_model():
                 shown = run.ledger.total
-        return shown / len(flat(model)), (run.ledger.total - shown) / len(flat(model)), flat(model)
+        count = len(flat(model))
+        return (shown - begun) / count, (run.ledger.total - shown) / count, flat(model)
 
     (auto, exact), (other, _) = on_ranks(lambda rank: (sent(rank), sent(rank, evaluate="consensus")))
-    assert auto[0] < 0.05 < 4 < exact[0]
+    assert auto[0] < 0.01 < 4 < exact[0]
     assert 3 / 8 < auto[1] < 0.45
     assert torch.equal(auto[2], other[2])
     torch.testing.assert_close(auto[2], exact[2], rtol=0, atol=2e-5)
@@ -174,7 +177,16 @@ def test_attach_makes_a_machine_one_replica_and_a_loop_may_still_clip(tmp_path):
     assert not torch.equal(first, third)
 
 
-def test_sigterm_in_a_long_round_saves_a_checkpoint_that_resumes_exactly(tmp_path):
+def test_sigterm_in_a_long_round_saves_a_checkpoint_that_resumes_exactly(tmp_path, monkeypatch):
+    offered = threading.Event()
+    offer = StepAgreement._offer
+
+    def offer_and_tell(agreement):
+        offer(agreement)
+        offered.set()
+
+    monkeypatch.setattr(StepAgreement, "_offer", offer_and_tell)
+
     class Signal(Callback):
         def on_train_batch_start(self, trainer, *_):
             if trainer.global_step != 22:
@@ -182,8 +194,7 @@ def test_sigterm_in_a_long_round_saves_a_checkpoint_that_resumes_exactly(tmp_pat
             torch.distributed.barrier()
             if trainer.global_rank == 1:
                 os.kill(os.getpid(), signal.SIGTERM)
-            while not trainer.strategy._watch.poll_signals.__self__._offered:  # a step that lasts longer than a poll
-                time.sleep(0.01)
+            assert offered.wait(100)  # a step that lasts longer than a poll
 
     def fit(callbacks=(), path=None):
         module = Regressor()
