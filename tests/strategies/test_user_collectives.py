@@ -90,7 +90,7 @@ def test_the_warning_names_the_line(strategy):
         return [lines_of(module) for module in (Logs(every=1), Reduces(), Regressor(optimizer=Shares))]
 
     assert on_ranks(job)[0] == [
-        [('self.log("one", 1.0, sync_dist=True)', False)],
+        [('self.log("one", self.all_gather(torch.ones(())).mean())', False)],
         [("def training_step(self, *args):", False)],
         [("def step(self, closure=None):", True)],
     ]
