@@ -61,12 +61,10 @@ def test_no_module_unpickles_what_peers_send() -> None:
         # These take the place of a function of torch that unpickles. The list travels as plain data too.
         "_c10d.broadcast_object_list(box, src_rank, group)",
         '_replace("_broadcast_object", _broadcast_object, zero)',
-        # This reads a file that the same Trainer has saved, to give it dense weights.
-        'checkpoint = torch.load(file, map_location="cpu", weights_only=False)  # this run has written it',
+        # This reads a file that the machine's own ModelCheckpoint has written.
+        'checkpoint: dict[str, Any] = torch.load(own_path, map_location="cpu", mmap=True, weights_only=False)',
         # This is the replacement that the lines above install.
         "def _broadcast_object(value: Any, src_rank: int, group: Any = None, device: Any = None) -> Any:",
-        # This reads a file that the machine's own ModelCheckpoint has written.
-        'return torch.load(own_path, map_location="cpu", mmap=True, weights_only=False)',
         # This reads the machine's own checkpoint, in order to send it without pickle.
         'state = torch.load(whole_files.real(path), map_location="cpu", mmap=True, weights_only=False)',
     ]

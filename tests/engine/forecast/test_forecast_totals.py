@@ -45,7 +45,7 @@ def test_a_final_mean_exactly_where_replicas_differ(name, steps):
 
 @pytest.mark.slow
 def test_the_total_is_that_of_a_trainer():
-    """Only messages of a few bytes are left out: a mean takes 368 kB."""
+    """Only flags, and the agreements outside the plan of 2 kB each, are left out: a mean takes 368 kB."""
     runs = [("mean gradients", 4, 2), ("local_sgd", 8, 2), ("diloco", 5, 3), ("slow_link", 6, 3), ("lo_fi", 4, 2)]
 
     def job(rank):
@@ -57,20 +57,28 @@ def test_the_total_is_that_of_a_trainer():
             )
             fitter = trainer(strategy, max_steps=steps, val_check_interval=every, limit_val_batches=1)
             fitter.fit(module, regression(128), regression())
-            totals.append(strategy.world.ledger.total)
+            ledger = strategy.world.ledger
+            totals.append((ledger.total, ledger.outside.bytes))
         return totals
 
     shapes = {name: p.shape for name, p in wide().named_parameters()}
-    for (name, steps, every), total in zip(runs, on_ranks(job)[0], strict=True):
+    for (name, steps, every), (total, outside) in zip(runs, on_ranks(job)[0], strict=True):
         told = forecast(PLANS[name], 2, shapes, steps, validate_every=every)
-        assert 0 <= total - told.total_bytes < 15_000, (name, steps, every)
+        assert 0 <= total - outside - told.total_bytes < 500, (name, steps, every)
+        assert outside < 30_000, (name, steps, every)
 
 
 @pytest.mark.slow
 def test_the_planner_has_the_totals_of_forecasts():
     shapes = {f"layer{k}": (500, 500) for k in range(4)}
-    for candidate in choose(2, shapes, 250, dopt.Link(20, 25), 0.1).candidates:
-        told = forecast(candidate.plan, 2, shapes, 250)
+    link = dopt.Link(20, 25)
+    for candidate in choose(2, shapes, 250, link, 0.1).candidates:
+        told = forecast(candidate.plan, 2, shapes, 250, link, 0.1)
         assert candidate.final_bytes == told.mean_bytes
+        if candidate.method == "adaptive_ddp":
+            # The planner counts the settled codec, which a run takes after four steps in eight bits.
+            start = forecast(plans.compressed_ddp(), 2, shapes, 4).total_bytes
+            assert told.total_bytes == pytest.approx(start + 246 * candidate.bytes_per_step, rel=1e-3)
+            continue
         round_ = candidate.options.get("sync_every", 1) * candidate.bytes_per_step
         assert abs(candidate.total_bytes - told.total_bytes) <= max(round_, 1e-3 * told.total_bytes)
