@@ -20,11 +20,14 @@ import lightning_dopt as dopt
 from benchmarks import tables
 from benchmarks.same_loss import jobs
 from benchmarks.same_loss.jobs import JOBS, MACHINES, WARMUP, Job
+from benchmarks.second_machine.jobs import Batch, _file
 from benchmarks.support import whole_runs
 from benchmarks.support.published import SIMULATED
 
 FILE = tables.RESULTS / "gossip_risks.json"
 METHODS = {"gossip": dopt.plans.gossip(order="awc"), "fast_gossip": dopt.plans.fast_gossip(order="awc")}
+ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+_FREQUENT = 500
 
 
 @dataclass(frozen=True)
@@ -54,7 +57,46 @@ def _pretrained() -> nn.Module:
     return nn.Sequential(*stages, nn.Flatten(), nn.Linear(512, 10))
 
 
+@functools.cache
+def _word_pieces() -> tuple[Tensor, Tensor]:
+    """Return the ids that occur in Tiny Shakespeare, the most frequent first, and the text as positions in them."""
+    from transformers import AutoTokenizer
+
+    text = _file("tinyshakespeare/input.txt").read_text()
+    tokens = torch.tensor(AutoTokenizer.from_pretrained(ENCODER)(text, verbose=False)["input_ids"])
+    ids, positions, counts = tokens.unique(return_inverse=True, return_counts=True)
+    order = counts.argsort(descending=True, stable=True)
+    return ids[order], order.argsort()[positions]
+
+
+@functools.cache
+def _next_pieces() -> tuple[Batch, Batch]:
+    """Twelve word pieces, and the next one if it is frequent."""
+    windows = _word_pieces()[1].unfold(0, 13, 1)
+    windows = windows[windows[:, -1] < _FREQUENT]
+    training, validation = windows.tensor_split([len(windows) * 9 // 10])
+    validation = validation[::16]
+    return (training[:, :-1], training[:, -1]), (validation[:, :-1], validation[:, -1])
+
+
+class _PretrainedEncoder(nn.Module):
+    """The first two layers of a trained BERT, with the rows of its table that the text needs, and a new head."""
+
+    def __init__(self) -> None:
+        from transformers import AutoModel
+
+        super().__init__()
+        self.encoder = AutoModel.from_pretrained(ENCODER, num_hidden_layers=2, add_pooling_layer=False).train()
+        rows = self.encoder.get_input_embeddings().weight.detach()[_word_pieces()[0]]
+        self.encoder.set_input_embeddings(nn.Embedding.from_pretrained(rows, freeze=False))
+        self.head = nn.Linear(rows.shape[1], _FREQUENT)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        return self.head(self.encoder(tokens).last_hidden_state[:, -1])
+
+
 _FINE_TUNE = replace(JOBS["convnet"], model=_pretrained)
+_TEXT_FINE_TUNE = replace(JOBS["convnet"], model=_PretrainedEncoder, data=_next_pieces)
 RISKS = {
     "Llama": Risk(JOBS["llama"], 4e-3),
     "Llama at four times the rate": Risk(JOBS["llama"], 16e-3),
@@ -65,6 +107,8 @@ RISKS = {
     "ConvNet with own classes and SGD": Risk(JOBS["convnet"], 0.1, sgd=True, own_classes=True),
     "pretrained ResNet": Risk(_FINE_TUNE, 2e-3, steps=100),
     "pretrained ResNet at a small rate": Risk(_FINE_TUNE, 5e-5, steps=100),
+    "pretrained BERT": Risk(_TEXT_FINE_TUNE, 5e-4, steps=100),
+    "pretrained BERT at a small rate": Risk(_TEXT_FINE_TUNE, 2e-5, steps=100),
 }
 
 
