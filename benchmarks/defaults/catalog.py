@@ -42,6 +42,7 @@ BENCHMARKS = {
     "ablation": Benchmark("benchmarks.second_machine.ablation", "rule_ablation"),
     "same_loss": Benchmark("benchmarks.same_loss", "same_loss", "slow_link"),
     "hosted": Benchmark("benchmarks.hosted.loss", "unequal_machines", queue=1),
+    "machines": Benchmark("benchmarks.hosted.machines", "machines", "host", queue=1),
     "payoff": Benchmark("benchmarks.hosted.payoff", queue=1),
     "outages": Benchmark("benchmarks.hosted.compact_loss {data}/tinyshakespeare/input.txt", queue=1),
     "classes": Benchmark("benchmarks.recipes.different_classes", queue=1),

@@ -1,4 +1,4 @@
-"""How much sooner do 2, 4, 8 and 16 hosted machines reach a loss than one? It takes about an hour on one core.
+"""How much sooner do 2, 4, 8 and 16 hosted machines reach a loss than one? It takes about two hours on one core.
 
 The machines, their protocol and their model are real. The clock is simulated, and the lines carry the bytes of 135M weights.
 Each method and number of machines gets the same search for its learning rate on the first seed. An interrupted call continues.
