@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from typing import Literal
+from typing import Literal, get_args
 
 from lightning_dopt._utils.checks import check_choice, check_int
 from lightning_dopt._utils.hints import OrName
@@ -32,15 +32,6 @@ Order = Literal["atc", "cta", "awc"]
 CorrectionName = Literal[
     "none", "exact_diffusion", "d2", "extra", "gradient_tracking", "local_tracking", "quasi_global"
 ]
-_CORRECTION_NAMES: tuple[CorrectionName, ...] = (
-    "none",
-    "exact_diffusion",
-    "d2",
-    "extra",
-    "gradient_tracking",
-    "local_tracking",
-    "quasi_global",
-)
 _CORRECTIONS: dict[str, type[Correction]] = {
     "exact_diffusion": ExactDiffusion,
     "d2": ExactDiffusion,
@@ -166,7 +157,7 @@ def correction_by_name(correction: CorrectionName | Correction) -> Correction | 
     """
     if isinstance(correction, Correction):
         return correction
-    check_choice("gossip", "correction", correction, _CORRECTION_NAMES)
+    check_choice("gossip", "correction", correction, get_args(CorrectionName))
     return None if correction == "none" else _CORRECTIONS[correction]()
 
 

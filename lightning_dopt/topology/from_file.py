@@ -8,13 +8,13 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import FileError, Grid, read_grid, suffix
 from lightning_dopt.topology._file_layouts import links_in, matrix_in, unrounded
 from lightning_dopt.topology.custom import FromAdjacency, FromMatrix
-from lightning_dopt.topology.weights import UndirectedGraph, WeightRule, Wrapper
+from lightning_dopt.topology.weights import SameLimit, UndirectedGraph, WeightRule
 
 _SUFFIXES = (".txt", ".csv", ".npy", ".json", ".tsv", ".dat", ".edges", ".edgelist")
 _EXACT = 1e-6
 
 
-class FromFile(Wrapper):
+class FromFile(SameLimit):
     """A custom graph or mixing matrix, read from a file with ``n`` rows of ``n`` numbers, or with a list of edges.
 
     A symmetric matrix of zeros and ones is an adjacency matrix, see :class:`FromAdjacency`. Other matrices are mixing
@@ -58,18 +58,6 @@ class FromFile(Wrapper):
     def is_mean(self, n: int) -> bool:
         """Return whether each round is the exact mean."""
         return self.topology.is_mean(n)
-
-    def is_tree(self, n: int) -> bool:
-        """Return whether the file contains the adjacency matrix of a tree."""
-        return self.topology.is_tree(n)
-
-    def symmetric(self, n: int) -> bool:
-        """Return whether the mixing matrix is symmetric."""
-        return self.topology.symmetric(n)
-
-    def stationary(self, n: int) -> list[float]:
-        """The stationary weights of the mixing matrix."""
-        return self.topology.stationary(n)
 
 
 def _made(grid: Grid, weights: WeightRule | None, owner: str) -> UndirectedGraph | FromMatrix:

@@ -149,7 +149,23 @@ class Wrapper(Topology):
         return self.topology.doubly_stochastic(n)
 
 
-class Lazy(Wrapper):
+class SameLimit(Wrapper):
+    """Base class of wrappers that also keep the symmetry of the inner matrices, and the mean to which they converge."""
+
+    def is_tree(self, n: int) -> bool:
+        """Return whether the inner graph is a tree."""
+        return self.topology.is_tree(n)
+
+    def symmetric(self, n: int) -> bool:
+        """Return whether the inner matrices are symmetric."""
+        return self.topology.symmetric(n)
+
+    def stationary(self, n: int) -> list[float]:
+        """The stationary weights of the inner topology."""
+        return self.topology.stationary(n)
+
+
+class Lazy(SameLimit):
     """The lazy version of another topology: ``(I + W) / 2`` in every round.
 
     Links and stationary weights do not change. Each eigenvalue ``mu`` becomes ``(1 + mu) / 2``. So a symmetric matrix
@@ -174,21 +190,9 @@ class Lazy(Wrapper):
         row[rank] = row.get(rank, 0.0) + 0.5
         return row
 
-    def is_tree(self, n: int) -> bool:
-        """Return whether the inner graph is a tree."""
-        return self.topology.is_tree(n)
-
-    def symmetric(self, n: int) -> bool:
-        """Return whether the inner matrices are symmetric."""
-        return self.topology.symmetric(n)
-
     def reversible(self, n: int) -> bool:
         """Return whether the inner topology is reversible."""
         return self.topology.reversible(n)
-
-    def stationary(self, n: int) -> list[float]:
-        """The stationary weights of the inner topology."""
-        return self.topology.stationary(n)
 
     def row_stochastic(self, n: int) -> bool:
         """Return whether the rows of the inner matrices sum to one."""
