@@ -48,9 +48,9 @@ EXTENSIONS = {
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
 CEILINGS = {
-    "core": 70_192,
+    "core": 70_191,
     "hosted runs": 23_999,
-    "tools": 19_567,
+    "tools": 19_568,
     "split models": 16_275,
     "command": 14_240,
     "other research": 13_595,

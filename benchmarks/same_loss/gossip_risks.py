@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import math
+import re
 import warnings
 from dataclasses import dataclass, replace
 from typing import Any
@@ -100,6 +101,8 @@ _TEXT_FINE_TUNE = replace(JOBS["convnet"], model=_PretrainedEncoder, data=_next_
 RISKS = {
     "Llama": Risk(JOBS["llama"], 4e-3),
     "Llama at four times the rate": Risk(JOBS["llama"], 16e-3),
+    "Llama at a tenth of the rate": Risk(JOBS["llama"], 4e-4),
+    "the same for longer": Risk(JOBS["llama"], 4e-4, steps=1000),
     "Llama with weights in bfloat16": Risk(replace(JOBS["llama"], model=_InBfloat16), 4e-3),
     "recommender": Risk(JOBS["recommender"], 4e-2),
     "ConvNet with SGD": Risk(JOBS["convnet"], 0.1, sgd=True),
@@ -108,7 +111,7 @@ RISKS = {
     "pretrained ResNet": Risk(_FINE_TUNE, 2e-3, steps=100),
     "pretrained ResNet at a small rate": Risk(_FINE_TUNE, 5e-5, steps=100),
     "pretrained BERT": Risk(_TEXT_FINE_TUNE, 5e-4, steps=100),
-    "pretrained BERT at a small rate": Risk(_TEXT_FINE_TUNE, 2e-5, steps=100),
+    "pretrained BERT at a small rate": Risk(_TEXT_FINE_TUNE, 1e-4, steps=100),
 }
 
 
@@ -137,7 +140,7 @@ class _OwnClasses(jobs.Data):
 
 
 def train(risk: Risk, plan: dopt.Plan) -> dict[str, Any]:
-    """Return the final validation loss, and whether the run has warned of different data."""
+    """Return the final validation loss, and whether the run has warned of different data or of the outer step."""
     data = (_OwnClasses if risk.own_classes else jobs.Data)(risk.job, 1)
     options = {"gradient_clip_val": 1.0, "use_distributed_sampler": False}
     with warnings.catch_warnings(record=True) as said:
@@ -153,7 +156,7 @@ def train(risk: Risk, plan: dopt.Plan) -> dict[str, Any]:
             trainer=options,
             progress=False,
         )
-    warns = any("different data" in str(each.message) for each in said)
+    warns = any(re.search("different data|outer_step", str(each.message)) for each in said)
     return {"loss": round(result.trials[0].curve[-1]["loss"], 4), "warns": warns}
 
 

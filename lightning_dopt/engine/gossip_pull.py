@@ -38,6 +38,7 @@ class GossipPull:
     def __init__(self, fields: Sequence[Field], device: torch.device, plan: Plan) -> None:
         # An outer step enlarges the harm, so there a few tensors may outweigh the others.
         self._summarize = fmean if plan.outer_step else median_low
+        self._rounding = 0.0 if plan.syncs[-1].codec.exact else 1 / 127
         self._period = period = plan.syncs[-1].when.period or 1
         self._window = max(1, WINDOW // period)
         self._every = max(2, EVERY // period)
@@ -89,6 +90,9 @@ class GossipPull:
             return
         earlier, self._earlier = self._earlier, torch.stack(self._pulls).sum(0)
         self._pulls = []
+        sizes = self._earlier.square().mean(1, keepdim=True).sqrt()
+        # Weights that hardly move swap their rounded values in cycles. So pulls within a step of eight bits do not count.
+        self._earlier *= sizes > self._rounding * self._sent.abs().amax(1, keepdim=True)
         if earlier is not None:
             later.read(torch.cosine_similarity(earlier, self._earlier, dim=1, eps=1e-20), self._judge)
 
