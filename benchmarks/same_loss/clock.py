@@ -20,8 +20,8 @@ BUCKETS = 8
 """Gradients travel in so many equal parts, as those of a large model do."""
 PAUSE = 18
 """The passes for which a machine stalls. pytorch.org/blog/straggler-mitigation has a second in steps of 55 ms."""
-_STEPS, _PAUSED_STEPS = 16, 1280
-"""Multiples of the length of all rounds."""
+_STEPS, _PAUSED_STEPS = 16, 12_800
+"""Multiples of the length of all rounds. With a tenth of the second, other draws of the pauses move a ratio by 3 %."""
 
 
 @dataclass(frozen=True)
@@ -32,11 +32,13 @@ class Place:
         link: The time that one model in float32 takes on it.
         round_trip: The time until an empty message is answered.
         pauses: The share of a machine's passes in which it stalls.
+        paused_steps: The steps over which their mean cost is taken. A shorter run has the first pauses of a longer one.
     """
 
     link: float
     round_trip: float = 0.0
     pauses: float = 0.0
+    paused_steps: int = _PAUSED_STEPS
 
 
 def link_of(shapes: Shapes, seconds: float, round_trip: float = 0.0) -> dopt.Link:
@@ -55,22 +57,22 @@ def step_time(plan: dopt.Plan, shapes: Shapes, place: Place, accumulated: int = 
     codec, _ = as_compressor(plan.syncs[0].codec)
     sums = codec.last.sums_per_message if isinstance(codec, Phases) else codec.sums_per_message
     latency = sums * math.log2(machines) * place.round_trip
-    return fmean(map(max, _computing(place, accumulated, machines))) + waiting + latency
+    return fmean(map(max, computing_times(place, accumulated, machines))) + waiting + latency
 
 
-def _computing(place: Place, accumulated: int, machines: int) -> list[list[float]]:
+def computing_times(place: Place, accumulated: int, machines: int) -> list[list[float]]:
     """Return the time for which each machine computes or stalls, in each step."""
     draws = random.Random(0)
 
     def one_step() -> float:
         return sum(1.0 + PAUSE * (draws.random() < place.pauses) for _ in range(accumulated))
 
-    return [[one_step() for _ in range(machines)] for _ in range(_PAUSED_STEPS if place.pauses else _STEPS)]
+    return [[one_step() for _ in range(machines)] for _ in range(place.paused_steps if place.pauses else _STEPS)]
 
 
 def _forecast_step(plan: dopt.Plan, shapes: Shapes, place: Place, accumulated: int, machines: int) -> float:
     link = link_of(shapes, place.link, place.round_trip)
-    computing = _computing(place, accumulated, machines)
+    computing = computing_times(place, accumulated, machines)
     compute = AllRanks.compute
 
     def seconds(steps: list[list[float]]) -> float:

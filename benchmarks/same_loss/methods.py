@@ -26,6 +26,7 @@ TITLES = {
     "quarters": '`"fast_gossip"` with `sync_every=4`',
     "gossip": '`"gossip"`',
     "adaptive": '`"adaptive_ddp"`',
+    "adaptive_outer": '`"adaptive_ddp"` with `outer_step=True`',
     "int8": "gradients in 8 bits",
     "int4": "gradients in 4 bits",
     "outer": "fp16 hook with our outer step",
@@ -69,6 +70,7 @@ def options(job: Job, place: Place) -> dict[str, list[Option]]:
     # Both ranks of a linear setting form one replica, so its rounds send nothing.
     outer = plans.slow_link(**shortest.options, within=2)
     ddp = [Setting("ddp", DDP, count, is_linear=True) for count in job.accumulated]
+    codec = adaptive_codec(shapes, place.link, job.machines)
     return {
         "ddp": [Option(ddp[0])],
         "accumulated": [Option(each) for each in ddp],
@@ -78,7 +80,8 @@ def options(job: Job, place: Place) -> dict[str, list[Option]]:
         "gossip": [Option(Setting("gossip", plans.gossip(order="awc")))],
         "fast_gossip": [Option(Setting("fast_gossip", plans.fast_gossip(order="awc")))],
         "quarters": [Option(Setting("fast_gossip in quarters", plans.fast_gossip(order="awc", sync_every=4)))],
-        "adaptive": [compressed(adaptive_codec(shapes, place.link, job.machines))],
+        "adaptive": [compressed(codec)],
+        "adaptive_outer": [with_outer_step(codec)],
         "int8": [compressed(dopt.Int8())],
         "int4": [compressed(dopt.Int4())],
         "outer": [Option(Setting("outer step of slow_link", outer, is_linear=True), in_fp16=True, sends_as=DDP)],
@@ -96,6 +99,12 @@ def compressed(codec: Compressor) -> Option:
     """Return ``compressed_ddp`` with a fixed codec."""
     name = f"rank {codec.rank} in 4 bits" if isinstance(codec, dopt.LowRank) else type(codec).__name__.lower()
     return Option(Setting(name, plans.compressed_ddp(codec), has_lr_of_ddp=True))
+
+
+def with_outer_step(codec: Compressor) -> Option:
+    """Return that with the outer step, which needs a learning rate of its own."""
+    name = f"{compressed(codec).setting.name} with the outer step"
+    return Option(Setting(name, plans.compressed_ddp(codec, outer_step=True)))
 
 
 def powersgd(rank: int, accumulated: int) -> Option:

@@ -1,4 +1,4 @@
-"""One machine of :mod:`benchmarks.same_loss.real`. It forks a Trainer for each cell, so that torch is imported once."""
+"""One machine of the benchmarks on real ranks. It forks a Trainer for each cell, so that torch is imported once."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any
 
 import lightning as L  # noqa: N812
 import torch
+import torch.distributed as dist
 from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
@@ -22,6 +23,8 @@ from lightning_dopt.engine.codec_ladder import CODECS
 UNTIMED, TIMED, STEADY = 3, 8, 20
 """Steps. A method that chooses its setting is timed once that has not changed for the last number."""
 _MOST_STEPS = 100
+_SAMPLES = 16_384
+"""Enough for a single epoch, since its end can make the ranks wait for each other."""
 
 
 class StandIn(L.LightningModule):
@@ -85,6 +88,29 @@ class StandIn(L.LightningModule):
         return {"step": step, "choice": self.marks[-1][1], "settled_at": self.settled_at}
 
 
+class Pausing(StandIn):
+    """Stalls in the steps for which ``cell["computing"]`` has more than one pass, and ends after the last of them."""
+
+    def on_train_batch_start(self, batch: Tensor, index: int) -> None:
+        if self.global_step == UNTIMED:
+            dist.barrier()
+            self.began = time.perf_counter()
+
+    def training_step(self, batch: Tensor) -> Tensor:
+        if self.global_step >= UNTIMED:
+            passes = self.cell["computing"][self.global_step - UNTIMED][self.global_rank]
+            time.sleep((passes - 1) * STEP_SECONDS)
+        return super().training_step(batch)
+
+    def on_train_end(self) -> None:
+        dist.barrier()
+        self.seconds = time.perf_counter() - self.began
+
+    def result(self) -> dict[str, Any]:
+        """Return the mean time of a step until the last rank has ended, in units of its computing."""
+        return {"step": round(self.seconds / len(self.cell["computing"]) / STEP_SECONDS, 3)}
+
+
 def _strategy(method: str) -> Any:
     if method in ("ddp", "fp16", "powersgd"):
         # Over gloo, the PowerSGD hook starts the sums of several buckets in different orders on the ranks.
@@ -95,17 +121,18 @@ def _strategy(method: str) -> Any:
 def _fit(shapes: list[list[int]], cell: dict[str, Any], port: int, result: Path) -> None:
     os.environ.update(MASTER_PORT=str(port), LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", GLOO_SOCKET_IFNAME="eth0")
     torch.manual_seed(0)
-    module = StandIn(shapes, cell)
+    has_pauses = "computing" in cell
+    module = Pausing(shapes, cell) if has_pauses else StandIn(shapes, cell)
     trainer = L.Trainer(
         accelerator="cpu",
         devices=1,
         num_nodes=int(os.environ["WORLD_SIZE"]),
         strategy=_strategy(cell["method"]),
         accumulate_grad_batches=cell["accumulated"],
-        max_steps=_MOST_STEPS,
+        max_steps=UNTIMED + len(cell["computing"]) if has_pauses else _MOST_STEPS,
         barebones=True,
     )
-    samples: Any = torch.zeros(1024)
+    samples: Any = torch.zeros(_SAMPLES)
     trainer.fit(module, torch.utils.data.DataLoader(samples))
     if trainer.is_global_zero:
         result.write_text(json.dumps(module.result()))

@@ -24,7 +24,7 @@ from benchmarks import tables
 from benchmarks.same_loss import cells, methods
 from benchmarks.same_loss.cells import WIDE, Timed
 from benchmarks.same_loss.clock import Place, link_of
-from benchmarks.same_loss.jobs import JOBS, MACHINES, shapes_of
+from benchmarks.same_loss.jobs import JOBS, Job, shapes_of
 from benchmarks.same_loss.methods import FREE, TITLES, Option
 from benchmarks.strategies.replica.node import STEP_SECONDS
 from benchmarks.support import ranks, whole_runs
@@ -81,16 +81,21 @@ def _candidates(place: Place, method: str) -> list[Option]:
     return [each.option for each in (best, *close)]
 
 
-def _time(link: float, together: list[Cell]) -> None:
-    shapes = shapes_of(JOBS[JOB])
-    start = ranks.behind_links(MACHINES, link_of(shapes, link * STEP_SECONDS).mbit)
-    given = {"shapes": list(shapes.values()), "cells": [cell.for_node() for cell in together]}
+def on_nodes(job: Job, link: float, for_nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Run cells one after the other on the machines of a job, and return their results."""
+    shapes = shapes_of(job)
+    start = ranks.behind_links(job.machines, link_of(shapes, link * STEP_SECONDS).mbit)
+    given = {"shapes": list(shapes.values()), "cells": for_nodes}
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "given").write_text(json.dumps(given))
         command = [*start, sys.executable, "-m", "benchmarks.same_loss.node", folder]
         subprocess.run(command, check=True, env=os.environ | {"OMP_NUM_THREADS": "1"})
-        results = {cell.key: json.loads(Path(folder, str(k)).read_text()) for k, cell in enumerate(together)}
-    whole_runs.keep(FILE, results)
+        return [json.loads(Path(folder, str(k)).read_text()) for k in range(len(for_nodes))]
+
+
+def _time(link: float, together: list[Cell]) -> None:
+    results = on_nodes(JOBS[JOB], link, [cell.for_node() for cell in together])
+    whole_runs.keep(FILE, {cell.key: result for cell, result in zip(together, results, strict=True)})
 
 
 def _on_real_ranks(cell: Cell, runs_of: cells.RunsOf = cells.stored) -> Timed:
