@@ -7,6 +7,7 @@ import warnings
 from collections import Counter
 
 import pytest
+from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, Logger
 from torch import nn
@@ -127,6 +128,12 @@ def test_our_numbers_pass_by_a_modules_own_log():
 
     ((_, row),) = on_ranks(job)[0]
     assert {"mine/val_loss", "comm/bytes"} <= row.keys()
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_barebones_trainer_blames_no_module_for_our_numbers(name, recwarn):
+    Trainer(accelerator="cpu", devices=1, max_steps=4, strategy=name, barebones=True).fit(Logs(), regression())
+    assert not [each for each in recwarn if "self.log()" in str(each.message)]
 
 
 def test_one_option_turns_our_numbers_off():

@@ -137,7 +137,8 @@ def log(module: LightningModule, numbers: Mapping[str, float | Tensor], **option
 
 def log_as_lightning(module: LightningModule, name: str, value: Any, **options: Any) -> None:
     """Call Lightning's own ``log``. A library's override may take other options, rename the metric, or add a collective."""
-    LightningModule.log(module, name, value, batch_size=1, **options)
+    if not module.trainer.barebones:  # its warning would blame the module
+        LightningModule.log(module, name, value, batch_size=1, **options)
 
 
 def rows_of(module: LightningModule) -> LogRows | None:
