@@ -124,3 +124,6 @@ def main():
     freeze(archive(f"format{FORMAT}"), slow_link_files)
     freeze(archive(f"format{FORMAT}_target"), partial(slow_link_files, make=WithTarget))
     freeze(archive(f"format{FORMAT}_fixed_ranks"), fixed_ranks_files)
+    # These have the buckets of format 6, and the checkpoints of format 7.
+    freeze(archive("0.7.0"), slow_link_files)
+    freeze(archive("0.7.0_fixed_ranks"), fixed_ranks_files)

@@ -73,6 +73,7 @@ def test_a_hosted_run_of_format_2_is_exported_and_continued(tmp_path):
         ("format5_target", scripts.WithTarget),
         ("format6", scripts.Regression),
         ("format6_target", scripts.WithTarget),
+        ("0.7.0", scripts.Regression),
     ],
 )
 def test_a_hosted_script_is_exported_and_resumes_from_its_machines_checkpoints(name, make, tmp_path):
@@ -100,9 +101,9 @@ def test_a_new_machine_takes_the_low_rank_layers_of_an_earlier_run(tmp_path):
     torch.testing.assert_close(host.result[0], new.result[0], rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("version", [3, 4, 5, 6])
-def test_stopped_fixed_ranks_continue_to_the_weights_of_their_release(version, machines, tmp_path):
-    zipfile.ZipFile(scripts.archive(f"format{version}_fixed_ranks")).extractall(tmp_path)
+@pytest.mark.parametrize("name", ["format3", "format4", "format5", "format6", "0.7.0"])
+def test_stopped_fixed_ranks_continue_to_the_weights_of_their_release(name, machines, tmp_path):
+    zipfile.ZipFile(scripts.archive(f"{name}_fixed_ranks")).extractall(tmp_path)
     assert len((tmp_path / "b" / "steps").read_text().splitlines()) < scripts.JOB["steps"]
     command("stop", [str(tmp_path / "a" / "dopt_run"), "--undo"])
     results_of([machines.host(2, scripts.JOB), machines.join("b", scripts.JOB)])
