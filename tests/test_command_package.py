@@ -18,6 +18,7 @@ MODULES = [module.name for module in pkgutil.walk_packages([str(PACKAGE)], "ligh
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_no_module_is_loaded_twice():
     for name in ("lightning_dopt.cli", *MODULES):
         importlib.import_module(name)
@@ -37,6 +38,7 @@ def packages_after(code):
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_no_module_needs_torch():
     imported = packages_after(f"import {', '.join(MODULES)}")
     assert "aiohttp" in imported
@@ -49,6 +51,7 @@ def test_the_help_imports_nothing_slow():
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_only_the_dispatcher_imports_the_main_package():
     importers = set()
     for file in PACKAGE.rglob("*.py"):
@@ -61,6 +64,7 @@ def test_only_the_dispatcher_imports_the_main_package():
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_one_helper_writes_a_file_and_renames_it():
     """That is ``atomic``. These files rename on their own, since they move folders or files that were written earlier."""
     root = PACKAGE.parent

@@ -15,6 +15,7 @@ import pytest
 import lightning_dopt
 from lightning_dopt._earlier import table
 from lightning_dopt.comm import hosting, plain
+from tests.support.lines import lines_of_code
 
 PACKAGE = Path(lightning_dopt.__file__).parent
 FOLDERS = """
@@ -48,17 +49,18 @@ EXTENSIONS = {
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
 CEILINGS = {
-    "core": 70_191,
-    "hosted runs": 23_999,
-    "tools": 19_568,
-    "split models": 16_275,
-    "command": 14_240,
-    "other research": 13_595,
-    "other loops": 4_053,
-    "lists of names": 870,
+    "core": 43_940,
+    "hosted runs": 16_688,
+    "tools": 14_064,
+    "split models": 10_799,
+    "command": 9_958,
+    "other research": 8_433,
+    "other loops": 2_909,
+    "lists of names": 699,
 }
-"""The most lines of each part. To raise one, lower another."""
-ALL_LINES = 162_791
+"""The most lines of code in each part; docstrings and comments are free. To raise one, lower another."""
+ALL_LINES = 107_490
+"""The 105,990 lines of 0.7.0, and 1,500 for 0.8.0."""
 CORE_CALLBACKS = {("callbacks", f"low_rank{part}") for part in ("", "_checks", "_files", "_start")}
 _FAMILIES = "asynchronous bilevel elastic local_learning pipeline planned sequence_parallel sharded sites zeroth_order"
 FAMILIES = _FAMILIES.split()
@@ -126,11 +128,13 @@ def is_runtime(parts: Parts) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_the_folders_at_the_top() -> None:
     assert {parts[0] for parts in trees() if len(parts) > 1} - {"recipes"} == set(FOLDERS.split())
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_imports_point_down() -> None:
     assert not [
         (here, there)
@@ -140,6 +144,7 @@ def test_imports_point_down() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_imports_between_families_are_listed() -> None:
     pairs = {(family(here), family(there)) for here, there in imports() if family(here) and family(there)}
     assert {(one, other) for one, other in pairs if one != other} == BETWEEN_FAMILIES
@@ -157,14 +162,37 @@ def part_of(parts: Parts) -> str:
     return "core"
 
 
-def test_no_part_outgrows_its_ceiling() -> None:
+def lines_of_parts() -> Counter[str]:
     lines: Counter[str] = Counter()
     for file in PACKAGE.rglob("*.py"):
-        lines[part_of(file.relative_to(PACKAGE).with_suffix("").parts)] += file.read_bytes().count(b"\n")
+        lines[part_of(file.relative_to(PACKAGE).with_suffix("").parts)] += lines_of_code(file.read_text("utf-8"))
     for file in PACKAGE.with_name("lightning_dopt_command").rglob("*.py"):
-        lines["command"] += file.read_bytes().count(b"\n")
-    assert not {part: count for part, count in lines.items() if count > CEILINGS[part]}
+        lines["command"] += lines_of_code(file.read_text("utf-8"))
+    return lines
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_no_part_outgrows_its_ceiling() -> None:
+    assert not {part: count for part, count in lines_of_parts().items() if count > CEILINGS[part]}
     assert sum(CEILINGS.values()) <= ALL_LINES
+
+
+def test_explanations_count_for_no_ceiling() -> None:
+    explained = '''"""A module."""
+
+# A comment.
+LIMIT = 3  # a reason
+"""An attribute,
+in two lines."""
+
+
+def text():
+    """A function."""
+    return """data,
+    in two lines"""
+'''
+    assert lines_of_code(explained) == 4
 
 
 def test_the_core_imports_no_extension() -> None:
@@ -196,6 +224,7 @@ def test_no_runtime_imports_lightning_or_a_strategy() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_one_file_knows_where_lightning_comes_from() -> None:
     """Nothing below the strategies needs it: the engine works in a bare torch loop."""
     found = {

@@ -11,6 +11,7 @@ PACKAGE = ROOT / "lightning_dopt"
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_the_architecture_names_methods_in_the_files_that_have_them():
     page = (ROOT / "docs" / "architecture.md").read_text()
     steps = re.findall(r"(\w+)\.(\w+) {2,}([\w/]+\.py)", page)

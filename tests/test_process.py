@@ -24,6 +24,7 @@ AFTER_FITS = AT_IMPORT | {
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 @SHARDS
 def test_only_the_listed_patches_remain(tmp_path):
     command = [sys.executable, "-m", "tests.support.traces", str(tmp_path)]

@@ -47,6 +47,7 @@ def test_code_that_arrives_does_not_run(tmp_path: pathlib.Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_no_module_unpickles_what_peers_send() -> None:
     """Not by itself, nor through those functions of torch that do."""
     calls = re.compile(r"pickle\.loads?\(|(gather|broadcast|scatter|send|recv)_object|weights_only=False\)")
