@@ -2,12 +2,12 @@
 
 from functools import partial
 
-from tests.releases import compared, low_rank, new_names, servers, settled, shards, shares, two_nodes
+from tests.releases import compared, low_rank, new_names, readers, servers, settled, shards, shares, two_nodes
 from tests.releases.archives import freeze
 
 
 def main():
-    for module in (two_nodes, low_rank, servers, shards, shares, new_names):
+    for module in (two_nodes, low_rank, servers, shards, shares, new_names, readers):
         freeze(module.FILE, module.files)
     freeze(low_rank.FILE_OF_SVD, partial(low_rank.files, methods=low_rank.WITH_SVD, init="svd"))
     for file in low_rank.FILES_OF_DIAGONAL.values():
