@@ -45,7 +45,7 @@ class Stops(Callback):
             os.kill(os.getpid(), signal.SIGTERM)
 
 
-def fit(folder, resume, make=Regressor):
+def fit(folder, resume, make=Regressor, **options):
     """Run both sites until they are stopped, or from their checkpoints to the end. Return their state dicts as lists."""
 
     def site(name):
@@ -53,7 +53,7 @@ def fit(folder, resume, make=Regressor):
             os.environ["DOPT_SECRET"] = SECRET
             torch.manual_seed(0)
             module = make(net, adam, decay=0.98)
-            strategy = dopt.SiteStrategy(folder / "run", name=name, min_sites=2, pace=False, grace=600.0)
+            strategy = dopt.SiteStrategy(folder / "run", name=name, min_sites=2, pace=False, grace=600.0, **options)
             callbacks = [ModelCheckpoint(folder / name, save_last=True, save_top_k=0)]
             callbacks += [] if resume else [Stops(STOPS[name], folder / "run" / "rounds" / f"{16:010}")]
             made = trainer(strategy, 1, max_steps=STEPS, callbacks=callbacks)

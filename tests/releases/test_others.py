@@ -11,7 +11,7 @@ import torch
 from lightning_dopt import export, lowrank
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.comparison.records import Records
-from tests.releases import compared, low_rank, new_names, servers, shares, two_nodes
+from tests.releases import compared, fine_tunes, low_rank, new_names, servers, shares, two_nodes
 from tests.releases.archives import contents
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.filterwarnings("ignore")]
@@ -47,7 +47,11 @@ def test_low_rank_models_load_export_and_resume(task, file, method, options, tmp
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", [two_nodes, servers, shares, new_names], ids=["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
+@pytest.mark.parametrize(
+    "release",
+    [two_nodes, servers, shares, new_names, fine_tunes],
+    ids=["0.4.0", "0.5.0", "0.6.0", "0.7.0", "fine-tunes"],
+)
 def test_runs_on_several_nodes_end_at_the_weights_of_their_release(release, tmp_path):
     zipfile.ZipFile(release.FILE).extractall(tmp_path)
     expected = json.loads((tmp_path / "weights.json").read_text())

@@ -12,7 +12,7 @@ import torch
 from lightning_dopt import plans
 from lightning_dopt.sites.model import read_model
 from lightning_dopt_command.overview.commands import command
-from tests.releases import hosted, scripts, sites
+from tests.releases import fine_tunes, hosted, scripts, sites
 from tests.support import hosted_scripts
 from tests.support.relayed_ranks import machines as machines
 from tests.support.relayed_ranks import results_of
@@ -38,6 +38,14 @@ def test_a_sealed_run_with_the_default_plan_continues_to_the_weights_of_its_rele
         assert found.keys() == stored.keys()
         for name in stored:
             torch.testing.assert_close(found[name], stored[name], rtol=0, atol=BY_PROCESSOR.get(name, 1e-5))
+
+
+@pytest.mark.parametrize("name", fine_tunes.SITES)
+def test_fine_tunes_continue_to_the_weights_of_their_release(name, tmp_path):
+    zipfile.ZipFile(fine_tunes.FILE_OF_SITES).extractall(tmp_path)
+    expected = json.loads((tmp_path / "weights.json").read_text())[name]
+    found = sites.fit(tmp_path / name, resume=True, **fine_tunes.SITES[name])
+    torch.testing.assert_close(tensors(found), tensors(expected), rtol=0, atol=1e-5)
 
 
 def test_its_export_is_the_model_of_its_newest_round(tmp_path, monkeypatch):
