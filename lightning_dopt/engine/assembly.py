@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import ExitStack
 
 import torch
 from torch import Tensor
@@ -12,35 +13,44 @@ from typing_extensions import override
 from lightning_dopt._utils.random import key
 from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.corrections.base import Context
 from lightning_dopt.engine.buffer_sync import BufferSync
 from lightning_dopt.engine.build import Builder, selected
+from lightning_dopt.engine.carried import Carried
+from lightning_dopt.engine.carried_syncs import CarriedCorrections, CarriedSyncs
 from lightning_dopt.engine.checks import ParameterChecks
 from lightning_dopt.engine.codec_fitter import CodecFitter
 from lightning_dopt.engine.distance import sketched_distance
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.excess import warn_of_crossing, warn_of_excess
+from lightning_dopt.engine.findings import Findings
 from lightning_dopt.engine.gossip_pull import GossipPull
 from lightning_dopt.engine.gradient_half import GradientHalf
-from lightning_dopt.engine.inner import InnerOptimizers, Shards
+from lightning_dopt.engine.gradient_runner import GradientRunner
+from lightning_dopt.engine.inner import InnerOptimizers, Shards, before_update, has_hooks
 from lightning_dopt.engine.late import check_late
 from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.engine.lost_peers import check_links
 from lightning_dopt.engine.mean import MeanReplica
 from lightning_dopt.engine.placement import Offload, Placement
 from lightning_dopt.engine.replica_step import ReplicaStep
+from lightning_dopt.engine.rollbacks import Rollbacks
 from lightning_dopt.engine.rounds import Rounds
 from lightning_dopt.engine.sites import equal_in_site
+from lightning_dopt.engine.spikes import Spikes
 from lightning_dopt.engine.state import EngineState
 from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.sync_runner import lanes_of, of_parameters
 from lightning_dopt.engine.traits import ReplicaTraits
 from lightning_dopt.engine.variates.ranks import LaneVariates
+from lightning_dopt.engine.variates.replica import ControlVariates
 from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatBuffers, FlatTensors, mostly_16_bits
+from lightning_dopt.outer.inner import innermost
 from lightning_dopt.outer.roles import Role
-from lightning_dopt.plan import Plan
+from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.two_levels import check_fixed_ranks
 from lightning_dopt.topology.data_weights import with_equal_weights
 
@@ -134,6 +144,8 @@ class EngineAssembly(EngineState):
         world = self.world
         # Corrections and anchors copy the weights from the flat buffers.
         self.flat.reclaim()
+        # This hook must precede those that hide the gradients from the optimizer.
+        self._watch_updates()
         self.corrections = [correction.bind(self._context) for correction in plan.corrections]
         if any(correction.directs for correction in plan.corrections):
             self.inner.follow(self.corrections)
@@ -204,7 +216,89 @@ class EngineAssembly(EngineState):
                 )
             self.codec_fitter = self.codec_fitter_class(builder, self.masked)
         self.zero_rates = ZeroRates(self.parameters, self.traits, self.runners)
+        gradients = [gradient for group in self.gradients for gradient in group]
+        self._syncs = CarriedSyncs(plan, self.all_runners, gradients, self.runners, says=world.rank == 0)
+        self._watch_memories(gradients)
+        self.carried = self._list_carried()
         self.flat.hand_back()
+
+    def _list_carried(self) -> list[Carried]:
+        parts = [
+            self.findings,
+            # These choose the codecs and the lanes that the syncs load their state into.
+            self.fitter,
+            self.codec_fitter,
+            self.buffer_sync,
+            self._syncs,
+            CarriedCorrections(self.corrections),
+            self._rounds.drift,
+            self.masks,
+            self.zero_rates,
+            self.variates,
+            self.replica_step,
+            self.half.late,
+            self._spikes,
+            # Loading it lets the others forget.
+            self.rollbacks,
+        ]
+        return [part for part in parts if part is not None]
+
+    def forget_gradients(self, names: Collection[str]) -> None:
+        """See :meth:`Carried.forget_gradients`."""
+        for part in self.carried:
+            part.forget_gradients(names)
+
+    def forget_weights(self, names: Collection[str]) -> None:
+        """See :meth:`Carried.forget_weights`."""
+        for part in self.carried:
+            part.forget_weights(names)
+
+    def _watch_memories(self, gradients: Sequence[GradientRunner]) -> None:
+        """Look for spikes and for written weights, where a memory or an outer step would apply them later."""
+        self.findings = Findings()
+        self._spikes = Spikes(self.findings, self.forget_gradients)
+        self.rollbacks: Rollbacks | None = None
+        if self._device.type == "meta":
+            return
+        watched = [gradient for gradient in gradients if self._may_forget(gradient.runner.sync)]
+        for gradient in watched:
+            gradient.before_send = self._act_on_findings
+        if watched or self.replica_step is not None:
+            memories = [as_compressor(gradient.runner.sync.codec)[1] for gradient in watched]
+            are_shared = not all(memory is None or memory.accumulates for memory in memories)
+            optimizers = len(self.inner.optimizers)
+            self.rollbacks = Rollbacks(
+                self.inner.parameters, optimizers, self.findings, self.forget_weights, are_shared
+            )
+
+    def _may_forget(self, sync: Sync) -> bool:
+        """Return whether a sync has a memory of gradients that all its ranks can clear at the same step."""
+        _, memory = as_compressor(sync.codec)
+        if sync.what.slot != "gradients" or memory is None or not memory.keys or sync.apply.overlaps:
+            return False
+        return sync.topology.one_result or sync.topology.is_mean(self.world.size)
+
+    def _act_on_findings(self) -> None:
+        self.findings.act(self.step + 1)
+
+    def _watch_updates(self) -> None:
+        """Run :meth:`_before_update` after the user's hooks have seen the gradients, if the plan needs that."""
+        plan = self.plan
+        self._hooks = ExitStack()
+        optimizers = innermost(self.inner.optimizers, self.inner.parameters.values())
+        is_needed = plan.outer_step or plan.nonfinite(self.world.size) == "raise" or any(map(self._may_forget, plan))
+        self.sees_updates = is_needed and bool(optimizers) and all(map(has_hooks, optimizers))
+        if self.sees_updates:
+            hook = torch.compiler.disable(self._before_update)  # type: ignore[no-untyped-call]
+            for optimizer in optimizers:
+                self._hooks.enter_context(before_update(optimizer, hook))
+
+    def _before_update(self, optimizer: Optimizer) -> None:
+        self.half.guard.before_update(optimizer)
+        self._act_on_findings()
+        if self.rollbacks is not None and self.rollbacks.has_begun:
+            self.rollbacks.look(self.step + 1)
+            self.rollbacks.hold()
 
     @property
     def _effective_replicas(self) -> float:
@@ -213,7 +307,7 @@ class EngineAssembly(EngineState):
         return round(ranks / self.plan.within, 6)
 
     def _connect_replica_step(self) -> None:
-        self.replica_step = None
+        self.replica_step: ReplicaStep | None = None
         if self.plan.outer_step and self._device.type != "meta":
             sender = self.traits.sender(self.plan.syncs[-1])
             replicas = self.world.size // self.plan.within if self.runners else 1
@@ -229,7 +323,7 @@ class EngineAssembly(EngineState):
             lane.pulls = GossipPull.of(lane.lane, lane.sender, self.plan)
 
     def _connect_variates(self) -> None:
-        self.variates = None
+        self.variates: ControlVariates | None = None
         if self.world.size == 1 or self._device.type == "meta":
             return
         obstacle = "" if self._may_fit_link else "shards, pipelines, or ranks that may be left out or lost"
@@ -275,15 +369,10 @@ class EngineAssembly(EngineState):
 
     def _settle_placement(self) -> None:
         """Give the state its final place, now that steps have shown how much memory they need."""
-        lanes = lanes_of(of_parameters(self.runners))
-        # Gossip that overlaps has a message in flight after each update, which needs no state that could move.
-        lanes = [lane for lane in lanes if not self.plan.outer_step or lane.channel.state.memory]
-        if all(flight.is_complete for lane in lanes for flight in lane.flights):
+        if self._syncs.can_move:
             self.placement.settle()
-            for lane in lanes:
-                lane.move(self._storage("parameters"))
-            if self.replica_step is not None:
-                self.replica_step.move(self._storage("parameters"))
+            for part in self.carried:
+                part.move(self._storage("parameters"))
 
     @property
     @override
@@ -325,12 +414,9 @@ class EngineAssembly(EngineState):
         """Remove all hooks from parameters and optimizers; parameters keep their storage and values."""
         self.half.close()
         self.traits.close()
-        if self.variates is not None:
-            self.variates.close()
-        if fitter := self.fitter or self.codec_fitter:
-            fitter.close()
-        if self.replica_step is not None:
-            self.replica_step.close()
+        self._hooks.close()
+        for part in self.carried:
+            part.close()
         self.inner.close()
 
 

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt._utils import later as _later
 from lightning_dopt.comm.checksum import digest
@@ -21,6 +22,7 @@ from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress._wire import as_bytes
 from lightning_dopt.engine.buffer_copies import WeightCopies
 from lightning_dopt.engine.build import Builder
+from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.flat.slots import STATISTICS, FlatBuffers
@@ -72,7 +74,7 @@ def average_buffers(messages: Sequence[FlatBuffers], runner: SyncRunner, step: i
         message.unpack(buffers)
 
 
-class BufferSync:
+class BufferSync(Carried):
     """Averages buffers in a plan that has no sync for them. They are known by position, since compiling changes names.
 
     Args:
@@ -80,6 +82,8 @@ class BufferSync:
         follows: The sync with the schedule and the topology.
         may_select: Whether all ranks take part in every round, so that they can decide together. Otherwise all is sent.
     """
+
+    key = "buffers"
 
     def __init__(self, builder: Builder, follows: Sync, may_select: bool) -> None:
         self.follows = follows
@@ -213,8 +217,11 @@ class BufferSync:
 
     # ------------------------------------------------------------------ state
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the decisions so far."""
+    @override
+    def state_dict(self) -> dict[str, Any] | None:
+        """Return the decisions so far; ``None`` in a run that sends all buffers."""
+        if not self.selects:
+            return None
         return {
             "count": len(self._all),
             "rounds": self._rounds,
@@ -225,8 +232,9 @@ class BufferSync:
             "comparison": None if self._comparison is None else self._comparison(),
         }
 
-    def load_state_dict(self, state: dict[str, Any] | None) -> None:
-        """Continue from :meth:`state_dict`; ``None`` is the state of a run that sends all buffers."""
+    @override
+    def load(self, engine_state: dict[str, Any]) -> None:
+        state = engine_state.get(self.key)
         self.restart(selects=state is not None)
         if state is None or not self.selects or state["count"] != len(self._all):
             return

@@ -288,6 +288,11 @@ class Channel:
         self.join()
         self.state.undo()
 
+    def clear_memory(self) -> None:
+        """Forget what the codec's memory remembers."""
+        self.join()
+        self.state.clear_memory()
+
     def tensors(self) -> Tensors:
         """The state of the codec, its memory and the combine, for a checkpoint."""
         tensors = self.state.tensors()

@@ -93,6 +93,11 @@ class ChannelState:
         self.codec.clear()
         if self.by_neighbor:
             self.memory.clear()
+        self.clear_memory()
+
+    def clear_memory(self) -> None:
+        """Forget what the codec's memory remembers, beyond :meth:`undo`. Warm starts stay, since they only choose directions."""
+        self._kept.clear()
         for tensor in (*self.memory.values(), *self.relay.values()):
             tensor.zero_()
 

@@ -47,7 +47,7 @@ class ParameterChecks:
             if not all(finite):
                 raise FloatingPointError(
                     f"step {step}, sync '{label}': the parameters of rank {self.world.rank} are not finite and {fate}; "
-                    "lower the learning rate, clip gradients, or skip steps with Plan(on_nonfinite='skip')"
+                    "lower the learning rate, clip gradients, or skip the steps in which they are not finite"
                 )
 
         if checks_now:

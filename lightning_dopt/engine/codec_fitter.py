@@ -8,6 +8,8 @@ from collections.abc import Collection
 from statistics import median_low
 from typing import Any
 
+from typing_extensions import override
+
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import as_compressor
@@ -27,6 +29,8 @@ class CodecFitter(SharedTimes):
     A virtual clock knows no overlap with the backward pass. There the run takes the rung that real ranks are expected to take.
     The arguments are those of :class:`~lightning_dopt.engine.link_fitter.LinkFitter`.
     """
+
+    key = "codec_fitter"
 
     def __init__(self, builder: Builder, masked: Collection[str]) -> None:
         self.runners = [group[-1].runner for group in builder.gradients if group]
@@ -111,6 +115,7 @@ class CodecFitter(SharedTimes):
         self.ladder.begin_on(rung)
         self._set_rung()
 
+    @override
     def state_dict(self) -> dict[str, Any]:
         """Return the state as plain values (call :meth:`wait_pending` first)."""
         return {
@@ -120,6 +125,7 @@ class CodecFitter(SharedTimes):
             "virtual_mark": self._virtual_mark,
         }
 
+    @override
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue on the saved rung; call it before the runners are loaded."""
         self.ladder.load_state_dict(state["ladder"])

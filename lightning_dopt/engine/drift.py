@@ -10,10 +10,12 @@ from collections.abc import Sequence
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt._utils import user_code
 from lightning_dopt.combine import Mixing
 from lightning_dopt.comm.world import Comm, Pending, World
+from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.storage import parts
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.flat.slots import FlatTensors, Lane
@@ -28,7 +30,7 @@ _SAMPLE = 512
 _LABEL = "drift"
 
 
-class Drift:
+class Drift(Carried):
     """Compares a sample of what must be equal on all ranks, and averages the whole if the samples differ.
 
     Args:
@@ -79,11 +81,16 @@ class Drift:
             yield from self._average_if_apart(runner, extremes, step)
         self._extremes[runner.label] = self._compare(_anchors(runner))
 
+    @override
     def wait_pending(self) -> Comm[None]:
         """Wait for the comparisons in flight, without acting on them."""
         for label, extremes in self._extremes.items():
             if isinstance(extremes, Pending):
                 self._extremes[label] = yield extremes
+
+    @override
+    def forget_together(self) -> Comm[None]:
+        return self.wait_pending()
 
     def _average_if_apart(self, runner: SyncRunner, extremes: Tensor, step: int) -> Comm[None]:
         """Average anchors that are apart. Each replica keeps its change since its anchor."""

@@ -21,7 +21,7 @@ from lightning_dopt.engine.outlook import EngineOutlook
 from lightning_dopt.engine.start import share_start
 from lightning_dopt.engine.sync_runner import anchors_by_name, lanes_of, of_parameters
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.flat.slots import Lane
+from lightning_dopt.flat.slots import Lane, gathered
 
 
 class Engine(EngineOutlook):
@@ -205,8 +205,10 @@ class Engine(EngineOutlook):
         Raises:
             FloatingPointError: with ``on_nonfinite="raise"``, if the gradients of a rank are not finite: on all ranks.
         """
+        for gradient in self.gradients[group]:
+            gradient.norms = []
         yield from self.half.run(self.step + 1, scale, group)
-        yield from self._check_drift(group)
+        yield from self._check_result(group)
 
     @on_lanes
     def on_early_gradients(self, scale: float | None = None, group: int = 0) -> Comm[bool]:
@@ -221,9 +223,13 @@ class Engine(EngineOutlook):
     def accept_gradients(self, group: int = 0) -> Comm[None]:
         """Count the last :meth:`on_early_gradients` as the exchange of this step."""
         self.half.count_early(group)
-        yield from self._check_drift(group)
+        yield from self._check_result(group)
 
-    def _check_drift(self, group: int) -> Comm[None]:
+    def _check_result(self, group: int) -> Comm[None]:
+        for index, gradient in enumerate(self.gradients[group]):
+            # Corrections clip before they send, and their results are no gradients.
+            if gradient.norms and not gradient.runner.lanes[0].corrections:
+                self._spikes.look(f"{group}.{index}", gradient.names, gradient.norms, self.step + 1)
         if self._rounds.drift.in_parameters:
             names = [field.name for runner in self.gradients[group] for field in runner.fields]
             yield from self._rounds.drift.parameters(names, self.step + 1)
@@ -238,6 +244,9 @@ class Engine(EngineOutlook):
         for correction in self.corrections:
             correction.on_stepped()
         if self.replica_step is not None and step % replica_step.EVERY == 0:
+            if self.rollbacks is not None and not self.rollbacks.looks_early:
+                # This waits for the device. A loop that announces its forward passes has the answer by now.
+                self.findings.act()
             self.replica_step.take()
 
         compare_every = self.plan.compare_every
@@ -307,9 +316,16 @@ class Engine(EngineOutlook):
 
         Messages in flight are dropped. The next round of a sync with an anchor is a plain average.
         """
-        yield from self._rounds.drift.wait_pending()
+        self.forget_weights(self.parameters.keys())
+        for part in self.carried:
+            yield from part.forget_together()
+
+    @gathered
+    def renew(self) -> None:
+        """Take the present weights as this rank's anchors, and reset its outer optimizers."""
         for runner in self.runners:
-            yield from runner.restart()
+            if runner.uses_earlier_weights:
+                runner.renew()
 
     @on_lanes
     def finish(self) -> Comm[None]:
@@ -361,11 +377,8 @@ class Engine(EngineOutlook):
         """Wait for everything in flight without applying it, so that the state can be saved."""
         # A result may change the size of the next message.
         self.schedule.begin_rounds(self.step, only_by_size=True)
-        for runner in self.runners:
-            yield from runner.wait_pending()
-        yield from self._rounds.drift.wait_pending()
-        if fitter := self.fitter or self.codec_fitter:
-            yield from fitter.wait_pending()
+        for part in self.carried:
+            yield from part.wait_pending()
 
     def channels(self, label: str) -> list[Channel]:
         """The channels of a sync, one for each of its messages (buckets of gradients, tensors of different types).

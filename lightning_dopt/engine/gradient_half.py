@@ -11,7 +11,7 @@ leave the same parameters without a gradient. The :class:`Mode` of a step says w
     QUIET         backward ∥ scan, buckets  ─▶ flags, only after an alarm ─▶ apply
 
 The scan replaces gradients that are not finite by zeros, so that they reach no memory and no other rank. Once the flags show
-that a rank had such gradients, the step is refused instead of applied.
+that a rank had such gradients, the step is refused, unless the user's code clears them (:class:`~.nonfinite.UsersGuard`).
 
 A step is ``STREAMED`` or ``QUIET`` if it was watched. If no rank has set a bit of its flag, and buckets are summed in place on the
 host, the next watched step is ``QUIET``. It stays so until a rank has a bit to set, and raises the
@@ -127,6 +127,9 @@ class GradientHalf:
         """Only the first sends during backward: ranks that use different layers would interleave two syncs differently."""
         self.between = between
         self.late = LateGradients(parameters, world)
+        self.guard = nonfinite.UsersGuard()
+        self._suspect: tuple[str, Tensor] | None = None
+        """The place and the flags of this exchange, if the user's guard is to see them."""
         self.skipped = 0
         """Steps that ``on_nonfinite="skip"`` has skipped."""
         self.step = 0
@@ -230,6 +233,8 @@ class GradientHalf:
         self.step = self.world.step = step
         names = self.groups[group]
         gradients = self.runners[group]
+        self._suspect = None
+        self.guard.begin(group)
         if self._machine is not None:
             # The mean keeps the scale, and passes an overflow on to all ranks of the machine.
             yield from self._machine.run(step, None, group)
@@ -270,6 +275,8 @@ class GradientHalf:
         elif scale is not None:
             # The scaler divides by it again.
             self._scale(names, scale)
+        if self._suspect is not None:
+            self.guard.show(group, *self._suspect, [self.parameters[name] for name in names])
 
     @property
     def can_average_early(self) -> bool:
@@ -529,8 +536,12 @@ class GradientHalf:
         """
         label = self.runners[group][0].runner.label if self.runners[group] else "none"
         where = f"step {self.step}, sync '{label}'"
-        if self.on_nonfinite == "raise" and not flags.is_cpu and not self._is_early:
-            _later.read(flags, partial(nonfinite.refuse, where, "those of a step without them"))
+        raises = self.on_nonfinite == "raise" and not self._is_early
+        if raises and self.guard.comes_first(flags):
+            self._suspect = (where, flags)
+            return False
+        if raises and not flags.is_cpu:
+            _later.read(flags, partial(nonfinite.refuse, where, "those of a step without them", self.guard.advice))
             return False
         received = flags.tolist()
         ranks = nonfinite.named(received)
@@ -543,7 +554,7 @@ class GradientHalf:
             self._spoil(self.groups[group])
             return True
         if self.on_nonfinite == "raise":
-            nonfinite.refuse(where, "as before the step", received)
+            nonfinite.refuse(where, "as before the step", self.guard.advice, received)
         for name in self.groups[group]:
             self.parameters[name].grad = None
         self.skipped += 1

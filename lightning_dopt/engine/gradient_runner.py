@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import accumulate
 
 import torch
@@ -64,6 +64,7 @@ class GradientRunner:
         self.nonfinite = FINITE
         """Whether a bucket of this step was not finite."""
         self.runner = runner
+        self.names = {field.name for copy in copies for field in copy.lane.fields}
         self.copies = copies
         self._order = BucketOrder([copy.lane for copy in copies], parameters)
         self._hops = hops.Hops()
@@ -85,6 +86,10 @@ class GradientRunner:
         self._flags_changed: Callable[[], bool] | None = None
         self.alarm = Alarm()
         """Travels in the last bucket of a step, if :meth:`watch` asks for it."""
+        self.before_send: Callable[[], None] | None = None
+        """Is called before the first bucket of a step leaves. The engine sets it if the memories may be forgotten."""
+        self.norms: list[Tensor] = []
+        """Those of the last results, by bucket; they are taken only with :attr:`before_send`."""
 
     @property
     def adopts(self) -> bool:
@@ -227,6 +232,8 @@ class GradientRunner:
             self._send_next()
 
     def _send_next(self) -> None:
+        if self._sent == 0 and self.before_send is not None:
+            self.before_send()
         k = self.order[self._sent]
         self._sent += 1
         live = self.copies[k].lane.live
@@ -291,8 +298,11 @@ class GradientRunner:
         """
         step = self.step
         self.runner.rounds += 1
+        self.norms = []
         for k in self.order:
             yield from self.runner.lanes[k].apply(step)
+            if self.before_send is not None:
+                self.norms.append(torch.linalg.vector_norm(self.copies[k].lane.live))
             if self.scale is not None:
                 # The scaler divides by it again.
                 self.copies[k].lane.live.mul_(self.scale)
@@ -304,6 +314,15 @@ class GradientRunner:
         self._collecting = None
         for lane in self.runner.lanes:
             lane.abandon()
+
+    def forget(self, names: Collection[str]) -> None:
+        """Clear the memories of the buckets that consist mostly of these parameters. Other buckets would lose too much."""
+        if self.before_send is None:
+            return
+        for copy, lane in zip(self.copies, self.runner.lanes, strict=True):
+            fields = copy.lane.fields
+            if 2 * sum(field.name in names for field in fields) > len(fields):
+                lane.channel.clear_memory()
 
     def close(self) -> None:
         """Take the hooks off the parameters."""

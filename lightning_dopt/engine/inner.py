@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from lightning_dopt._utils.patch import ignore
 from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.errors import RefusalError
 
@@ -143,6 +144,15 @@ def before_update(optimizer: Optimizer, function: Callable[[Optimizer], None]) -
         return args, kwargs | {"closure": closure_and_function}
 
     return optimizer.register_step_pre_hook(hook)
+
+
+def has_hooks(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer takes hooks. One that never calls the constructor of ``Optimizer`` does not."""
+    try:
+        optimizer.register_step_pre_hook(ignore).remove()
+    except AttributeError:
+        return False
+    return True
 
 
 def _is_zero(rate: Tensor | float | None) -> bool:

@@ -106,6 +106,8 @@ class LaneRunner:
         if self.anchor is None:
             return
         self.anchor = storage.placed(self.anchor, self.lane.live.device)
+        if self.treated is not None:
+            self.treated = self.treated.to(self.anchor.device)
         old = self.outer
         if old is not None:
             self.outer = OuterStep(old.outer, self.lane, self.anchor, storage, old.site, old.label)
@@ -555,12 +557,18 @@ class LaneRunner:
 
     # ------------------------------------------------------------------ state
 
+    @property
+    def can_renew_alone(self) -> bool:
+        """Whether :meth:`renew` needs no other rank: weights are sent, nothing is in flight, and no rank has copies of them."""
+        return self.sync.signal == "value" and not self.sync.apply.overlaps and not self.channel.state.memory
+
     def renew(self) -> None:
-        """Take the live tensors as the anchor, and reset the outer optimizer and the memories. All ranks do so together."""
-        self.channel.join()
+        """Take the live tensors as the anchor, and reset the outer optimizer and the memories. See :attr:`can_renew_alone`."""
+        self.channel.clear_memory()
         self.channel.state.reset()
         self.late = None
         self.treated = None
+        self.peaks = {}
         if self.variates is not None:
             self.variates.clear()
         if self.sender.gradients is not None:

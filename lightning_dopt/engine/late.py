@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
 
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.side_stream import functions_of
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
@@ -16,13 +19,15 @@ from lightning_dopt.sync.schedules import Every
 from lightning_dopt.topology import Complete
 
 
-class LateGradients:
+class LateGradients(Carried):
     """Gradients of this rank that came too late for a round. They are used in the next one, in place of new ones.
 
     Args:
         parameters: Trainable parameters by name.
         world: The ranks.
     """
+
+    key = "late"
 
     def __init__(self, parameters: Mapping[str, Tensor], world: World) -> None:
         self.parameters = parameters
@@ -55,6 +60,26 @@ class LateGradients:
                 # It may be a view of a bucket, which the round overwrites.
                 self.kept[name] = grad.clone()
                 self.parameters[name].grad = None
+
+    @override
+    def save(self, engine_state: dict[str, Any]) -> None:
+        engine_state[self.key] = None
+        timing = self.world.leave_out
+        if timing is not None:
+            engine_state[self.key] = {"timing": timing.state_dict(self.world.now), "gradients": self.kept}
+
+    @override
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        timing = self.world.leave_out
+        if timing is None:
+            return
+        timing.load_state_dict(state["timing"], self.world.now)
+        gradients = state["gradients"]
+        self.kept = {name: grad.to(self.parameters[name].device, copy=True) for name, grad in gradients.items()}
+
+    @override
+    def forget_weights(self, names: Collection[str]) -> None:
+        self.kept = {name: grad for name, grad in self.kept.items() if name not in names}
 
 
 def check_late(plan: Plan, leave_out: int) -> None:

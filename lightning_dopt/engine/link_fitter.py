@@ -11,6 +11,8 @@ from collections.abc import Collection
 from dataclasses import asdict
 from typing import Any, NamedTuple
 
+from typing_extensions import override
+
 from lightning_dopt._earlier.rules import Rules
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine.build import Builder
@@ -76,6 +78,8 @@ class LinkFitter(SharedTimes):
         masked: Names of the parameters with masked gradients on this rank.
         rules: Those of the run.
     """
+
+    key = "fitter"
 
     def __init__(self, builder: Builder, masked: Collection[str], rules: Rules) -> None:
         self.rules = rules
@@ -262,6 +266,7 @@ class LinkFitter(SharedTimes):
 
     # ------------------------------------------------------------------ state
 
+    @override
     def state_dict(self) -> dict[str, Any]:
         """Return the state as plain values (call :meth:`wait_pending` first)."""
         # take() resets the sum. Put it back, since the run may continue after the checkpoint.
@@ -288,6 +293,7 @@ class LinkFitter(SharedTimes):
         self.next_step = step + self.ladder.rung.interval
         self._set_rung()
 
+    @override
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue on the saved rung; call it before the runners are loaded."""
         self.ladder = Ladder.from_state_dict(state["ladder"])

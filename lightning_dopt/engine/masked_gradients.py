@@ -8,11 +8,13 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt._utils import later as _later
 from lightning_dopt._utils import user_code
 from lightning_dopt._utils.part import Part
 from lightning_dopt.engine.build import selected
+from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.spreading import may_spread, spreader
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
@@ -27,7 +29,7 @@ _NOTICEABLE = 1e-3
 """Elements below this share of the largest may become zero by rounding."""
 
 
-class MaskedGradients:
+class MaskedGradients(Carried):
     """Watches some steps for user code that sets elements of a gradient to zero. It refuses that at first, and warns later.
 
     Zeros alone prove nothing: most rows of an embedding have them in most steps. A mask shows in an element that backward gave
@@ -39,6 +41,8 @@ class MaskedGradients:
         parameters: Trainable parameters by name.
         size: World size.
     """
+
+    key = "masked"
 
     def __init__(self, plan: Plan, parameters: Mapping[str, Tensor], size: int) -> None:
         self.plan = plan
@@ -88,6 +92,16 @@ class MaskedGradients:
         if watches_next:
             self._watch()
 
+    @override
+    def state_dict(self) -> list[str] | None:
+        return sorted(self.names) or None
+
+    @override
+    def load_state_dict(self, state: list[str]) -> None:
+        # The lanes and the fitter share this set, so it is changed in place.
+        self.names.update(state)
+
+    @override
     def close(self) -> None:
         """Leave the parameters' hooks as the user set them."""
         for undo in self._undo:

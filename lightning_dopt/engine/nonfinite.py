@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import partial
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
+from lightning_dopt._utils import later
 from lightning_dopt.flat.slots import real
 
 FINITE = torch.zeros((), dtype=torch.bool, device="cpu")
@@ -71,12 +74,13 @@ def named(flags: Sequence[float]) -> str:
     return ", ".join(str(rank) for rank, bad in enumerate(flags) if bad)
 
 
-def refuse(where: str, parameters: str, flags: Sequence[float]) -> None:
+def refuse(where: str, parameters: str, advice: str, flags: Sequence[float]) -> None:
     """End the run if a rank has reported gradients that are not finite.
 
     Args:
         where: Step and sync.
         parameters: Description of the state of the parameters, for the message.
+        advice: How to continue without such steps.
         flags: One for each rank.
 
     Raises:
@@ -85,6 +89,54 @@ def refuse(where: str, parameters: str, flags: Sequence[float]) -> None:
     ranks = named(flags)
     if ranks:
         raise FloatingPointError(
-            f"{where}: the gradients of rank(s) {ranks} are not finite; parameters are {parameters}, memories finite. "
-            "Plan(on_nonfinite='skip') continues without such steps"
+            f"{where}: the gradients of rank(s) {ranks} are not finite; parameters are {parameters}, memories finite. {advice}"
         )
+
+
+class UsersGuard:
+    """Lets the user's code see that the gradients of a rank were not finite, as DDP does. Only a step along them is refused."""
+
+    def __init__(self) -> None:
+        self.may_exist: bool | None = None
+        """Whether code of the user's runs between the exchange and the update; ``None`` if no driver has said so."""
+        self._shown: dict[int, tuple[str, Tensor, list[Tensor]]] = {}
+        """For each group of gradients, the place of a step, the flags of its ranks, and the parameters that show them."""
+
+    @property
+    def advice(self) -> str:
+        """What to do instead. Most strategies have no option for it."""
+        if self.may_exist is None:
+            return "Plan(on_nonfinite='skip') continues without such steps"
+        return "To skip such steps, clear the gradients before the update, as in on_before_optimizer_step"
+
+    def comes_first(self, flags: Tensor) -> bool:
+        """Return whether :meth:`show` takes the place of an immediate refusal."""
+        return self.may_exist is not None and (self.may_exist or flags.is_cpu)
+
+    def begin(self, group: int) -> None:
+        """Begin the exchange of a group of gradients."""
+        self._shown.pop(group, None)
+
+    def show(self, group: int, where: str, flags: Tensor, parameters: Sequence[Tensor]) -> None:
+        """Put NaN into the mean gradients if a flag is set. An accelerator is not asked, and spoils only the smallest one."""
+        gradients = {p: p.grad for p in parameters if p.grad is not None}
+        if not gradients or (flags.is_cpu and not flags.any()):
+            return
+        shown = list(gradients) if flags.is_cpu else [min(gradients, key=Tensor.numel)]
+        factor = torch.where(flags.any(), math.nan, 1.0)
+        for parameter in shown:
+            gradients[parameter].mul_(factor.to(parameter.device))
+        self._shown[group] = (where, flags, shown)
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Refuse the update of an optimizer if the user's code has left the NaN in its gradients.
+
+        Raises:
+            FloatingPointError: it has; on an accelerator the error comes in a later step.
+        """
+        for where, flags, shown in self._shown.values():
+            held = {p for group in optimizer.param_groups for p in group["params"]}
+            bad = any_nonfinite([p.grad for p in shown if p in held])
+            if bad is not FINITE:
+                fate = "as before the step" if flags.is_cpu else "spoiled"
+                later.read(flags * bad.to(flags.device), partial(refuse, where, fate, self.advice))

@@ -112,6 +112,11 @@ class PhasedChannel(Channel):
             channel.undo()
 
     @override
+    def clear_memory(self) -> None:
+        for channel in self.channels:
+            channel.clear_memory()
+
+    @override
     def tensors(self) -> dict[str, Tensor]:
         found = super().tensors()
         for k, channel in enumerate(self.channels):

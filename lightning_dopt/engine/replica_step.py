@@ -1,23 +1,25 @@
 """The outer step of ``slow_link``, which each replica takes on its own progress; see ``Plan(outer_step=True)``.
 
 The progress is the sum of the optimizer's updates. So neither the pull of a neighbor nor a write by the user's code is amplified,
-and both stay in the weights::
+and both stay in the weights. After a write, the progress and the momentum of these weights start again::
 
     weights += outer step(progress) - progress
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.engine import staging
+from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.inner import before_update
 from lightning_dopt.engine.outer_step import OuterStep
 from lightning_dopt.engine.storage import Storage
@@ -25,6 +27,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Field, Lane, add_each, real
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.inner import innermost
+from lightning_dopt.outer.optimizers import clear_momentum
 from lightning_dopt.outer.shaping import Message, Sender
 
 EVERY = 4
@@ -32,7 +35,7 @@ EVERY = 4
 RULE = BoundedNesterov()
 
 
-class ReplicaStep:
+class ReplicaStep(Carried):
     """Keeps the progress and the outer momentum of one replica. Tables have neither, since their inner steps are scaled.
 
     Args:
@@ -42,6 +45,8 @@ class ReplicaStep:
         replicas: Their number, with which the momentum grows.
         storage: The place of the state.
     """
+
+    key = "outer_step"
 
     def __init__(
         self, parameters: Mapping[str, Tensor], lanes: Sequence[Lane], sender: Sender, replicas: int, storage: Storage
@@ -74,6 +79,7 @@ class ReplicaStep:
                 self._hooks.enter_context(before_update(optimizer, self._begin_update))
                 self._hooks.enter_context(optimizer.register_step_post_hook(self._end_update))
 
+    @override
     def close(self) -> None:
         """Remove the hooks."""
         self._hooks.close()
@@ -116,17 +122,28 @@ class ReplicaStep:
             )
             step.anchor.zero_()
 
+    @override
+    def forget_weights(self, names: Collection[str]) -> None:
+        for step in self.steps:
+            for field, progress in zip(step.lane.fields, step.anchors, strict=True):
+                if field.name in names:
+                    progress.zero_()
+                    clear_momentum(step.optimizer, progress)
+
+    @override
     def move(self, storage: Storage) -> None:
         """Move the state to another storage."""
         state = self.state_dict()
         self._allocate(storage)
         self.load_state_dict(state)
 
+    @override
     def state_dict(self) -> list[dict[str, Any]]:
         """Return the progress and the outer optimizer of each lane."""
         self._end_updates()
         return [{"progress": step.anchor, "optimizer": step.optimizer.state_dict()} for step in self.steps]
 
+    @override
     def load_state_dict(self, state: list[dict[str, Any]]) -> None:
         """Continue from saved state."""
         for step, saved in zip(self.steps, state, strict=True):

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt._utils import later
 from lightning_dopt._utils.patch import patched
@@ -14,13 +15,14 @@ from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.travel import Travel
 from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine.build import Builder
+from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.device_clock import DeviceClock
 
 LABEL = "fit_link"
 """Name of the shared times in the ledger."""
 
 
-class SharedTimes:
+class SharedTimes(Carried):
     """Times a rank's steps and its messages with some ``labels``, and finds the maxima over all ranks without waiting."""
 
     def __init__(self, builder: Builder, labels: Collection[str]) -> None:
@@ -61,6 +63,7 @@ class SharedTimes:
         if isinstance(self._report, Pending) and self._device.type != "cpu":
             self._report = later.copying((yield self._report))
 
+    @override
     def wait_pending(self) -> Comm[None]:
         """Wait for the shared times, without acting on them."""
         if isinstance(self._report, Pending):
@@ -70,6 +73,7 @@ class SharedTimes:
             self._report = self._report()
             self._round_trip = min(self._round_trip, self._report_travel.take())
 
+    @override
     def close(self) -> None:
         """Stop timing messages."""
         self._travel.take()

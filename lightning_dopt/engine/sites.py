@@ -168,6 +168,10 @@ class SiteChannel(Channel):
         self.between.undo()
 
     @override
+    def clear_memory(self) -> None:
+        self.between.clear_memory()
+
+    @override
     def tensors(self) -> Tensors:
         return self.between.tensors()
 

@@ -12,20 +12,15 @@ from lightning_dopt._utils import later as _later
 from lightning_dopt._utils.identity import change, difference, identity, parsed
 from lightning_dopt.checkpoints.format import FORMAT, stamp
 from lightning_dopt.comm.world import World
-from lightning_dopt.corrections.base import BoundCorrection
-from lightning_dopt.engine import resolved
 from lightning_dopt.engine.buffer_sync import BufferSync
+from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.codec_fitter import CodecFitter
 from lightning_dopt.engine.due import Due
-from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.link_fitter import LinkFitter
-from lightning_dopt.engine.replica_step import ReplicaStep
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner, lanes_of
 from lightning_dopt.engine.table_steps import TableSteps
-from lightning_dopt.engine.variates.replica import ControlVariates
-from lightning_dopt.engine.zero_rates import ZeroRates
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 
@@ -41,12 +36,9 @@ class EngineState:
         runners: The syncs before and after the optimizer's update.
         between: The syncs that run between the two passes of a step.
         buffer_sync: Averages buffers if the plan has no sync of its own for them.
-        corrections: The plan's corrections, bound to this replica.
         schedule: Knows which syncs belong to a step.
-        half: The part of a step between backward and the optimizer's update.
-        zero_rates: Holds parameters with a learning rate of zero.
-        masked: Names of parameters with masked gradients.
         fitter: Fits rounds and bits to the link; ``None`` if the syncs run as the plan has them.
+        carried: All that outlives a step, in the order in which it is loaded.
     """
 
     plan: Plan
@@ -56,18 +48,12 @@ class EngineState:
     runners: list[SyncRunner]
     between: list[SyncRunner]
     buffer_sync: BufferSync | None
-    corrections: list[BoundCorrection]
     schedule: Due
-    half: GradientHalf
-    zero_rates: ZeroRates
-    masked: set[str]
+    carried: list[Carried]
     fitter: LinkFitter | None
     codec_fitter: CodecFitter | None = None
-    replica_step: ReplicaStep | None = None
     rules = Rules()
     """The rules that the run began with."""
-    variates: ControlVariates | None
-    """``None`` if this run cannot need any."""
     _begun: bool
     _given: Plan
     """The plan as it was passed; :attr:`plan` differs if a resumed run began with other defaults."""
@@ -131,50 +117,19 @@ class EngineState:
             **stamp(plan=self.plan),
             "defaults": self._defaults,
             **keys_of(self.rules, self.plan),
-            "resolved": resolved.resolved(self.all_runners),
             "step": self.step,
             "begun": self._begun,
             "ends": dict(self.schedule.ends),
-            "runners": [r.state_dict() for r in self.all_runners],
-            "corrections": [c.state() for c in self.corrections],
             "ledger": self.world.ledger.state_dict(),
             "clock": self.world.clock.state_dict() if self.world.clock is not None else None,
-            "late": self._late_state(),
         }
         if defaults.by_rank(self.plan) is not self.plan:
             state["sparse_in_two_levels"] = True
         if self._has_shares:
             state["gradients_in_shares"] = True
-        if self.variates is not None:
-            state["variates"] = self.variates.state_dict()
-        if self.buffer_sync is not None and self.buffer_sync.selects:
-            state["buffers"] = self.buffer_sync.state_dict()
-        if self.replica_step is not None:
-            state["outer_step"] = self.replica_step.state_dict()
-        if self.zero_rates.names:
-            state["zero_rates"] = sorted(self.zero_rates.names)
-        if self.masked:
-            state["masked"] = sorted(self.masked)
-        if self.fitter is not None:
-            state["fitter"] = self.fitter.state_dict()
-        if self.codec_fitter is not None:
-            state["codec_fitter"] = self.codec_fitter.state_dict()
+        for part in self.carried:
+            part.save(state)
         return state
-
-    def _late_state(self) -> dict[str, Any] | None:
-        timing = self.world.leave_out
-        if timing is None:
-            return None
-        return {"timing": timing.state_dict(self.world.now), "gradients": self.half.late.kept}
-
-    def _load_late_state(self, late: dict[str, Any] | None) -> None:
-        timing = self.world.leave_out
-        if late is None or timing is None:
-            return
-        timing.load_state_dict(late["timing"], self.world.now)
-        self.half.late.kept = {
-            name: grad.to(self.half.parameters[name].device, copy=True) for name, grad in late["gradients"].items()
-        }
 
     def schedules(self) -> dict[str, Any]:
         """The part of the state that does not depend on the number of ranks: steps and rounds."""
@@ -237,37 +192,15 @@ class EngineState:
                 "Plan(fit_link=True): only one of the checkpoint and this run can fit the link; resume with the same "
                 "on_lost_peer, patience and leave_out"
             )
-        if self.fitter is not None:
-            # The rung decides the codecs of the channels, which are loaded below.
-            self.fitter.load_state_dict(state["fitter"])
-        if self.codec_fitter is not None:
-            self.codec_fitter.load_state_dict(state["codec_fitter"])
-        # The lanes and the fitter share this set, so it is changed in place.
-        self.masked.update(state.get("masked", ()))
-        if self.buffer_sync is not None:
-            # This makes the lanes of its runner, which are loaded below.
-            self.buffer_sync.load_state_dict(state.get("buffers"))
-        resolved.restore(self.plan, self.all_runners, state, says=self.world.rank == 0)
         self.step = self.world.step = int(state["step"])
         self._begun = bool(state["begun"])
-        self._load_ends(state["ends"])
-        for runner, saved in zip(self.all_runners, state["runners"], strict=True):
-            runner.load_state_dict(saved)
-            # An earlier format did not store it.
-            if saved["stale"] is None:
-                runner.stale = runner.depends_on_anchor and runner.sync.when.begins > self.step
-        for correction, tensors in zip(self.corrections, state["corrections"], strict=True):
-            for name, tensor in correction.state().items():
-                tensor.copy_(tensors[name])
-        if self.variates is not None and "variates" in state:
-            self.variates.load_state_dict(state["variates"])
-        if self.replica_step is not None:
-            self.replica_step.load_state_dict(state["outer_step"])
         self.world.ledger.load_state_dict(state["ledger"])
         if self.world.clock is not None and state["clock"] is not None:
             self.world.clock.load_state_dict(state["clock"])
-        self.zero_rates.hold(state.get("zero_rates", ()))
-        self._load_late_state(state.get("late"))
+        for part in self.carried:
+            part.load(state)
+        # The fitter has chosen the schedules by now.
+        self._load_ends(state["ends"])
 
     def _follow(self, state: dict[str, Any]) -> str | None:
         """Run the plan of a state in the present format. If that is not the given one, say how they differ."""

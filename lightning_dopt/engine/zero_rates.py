@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 from torch import Tensor
+from typing_extensions import override
 
+from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.sync_runner import SyncRunner, lanes_of, of_parameters
 from lightning_dopt.engine.traits import ReplicaTraits
 from lightning_dopt.sync.apply import Blocking
 
 
-class ZeroRates:
+class ZeroRates(Carried):
     """Undoes what a lossy codec or an outer optimizer does to parameters that no rank's optimizer has moved.
 
     A parameter is held if its learning rate has been zero in every step since its replicas were last known to be equal: since
@@ -23,6 +26,8 @@ class ZeroRates:
         traits: Follows their learning rates.
         runners: The syncs before and after the optimizer's update.
     """
+
+    key = "zero_rates"
 
     def __init__(self, parameters: Mapping[str, Tensor], traits: ReplicaTraits, runners: Sequence[SyncRunner]) -> None:
         self.parameters = parameters
@@ -40,6 +45,14 @@ class ZeroRates:
         """Replace :attr:`names` in place, since the traits remove those that get a learning rate."""
         self.names.clear()
         self.names.update(names)
+
+    @override
+    def state_dict(self) -> list[str] | None:
+        return sorted(self.names) or None
+
+    @override
+    def load(self, engine_state: dict[str, Any]) -> None:
+        self.hold(engine_state.get(self.key, ()))
 
     def keep(self) -> dict[str, Tensor]:
         """Before syncs run: return copies of the parameters to hold."""

@@ -59,9 +59,9 @@ class Steps(StepHooks):
     def _install_hooks(self) -> None:
         driver = self.driver
         hooks = self._hooks
-        if not (driver.idle or self._sync_makes_updates):
+        if not driver.idle:
             for position, names in enumerate(driver.index.groups):
-                record = partial(self._record_gradient, position)
+                record = partial(self._on_gradient, position)
                 for name in names:
                     parameter: Any = driver.index.trainable[name]
                     hooks.enter_context(parameter.register_post_accumulate_grad_hook(record))
@@ -110,6 +110,13 @@ class Steps(StepHooks):
         self._synced.add(self.driver.position(optimizer))
         return partial(self.driver.uncompiled, self.driver.wrap(closure, optimizer))
 
+    def _on_gradient(self, position: int, parameter: Any) -> None:
+        if not self._in_step:
+            # The loop may have left out the step after its last sync.
+            self._synced.discard(position)
+        if not self._sync_makes_updates:
+            self._record_gradient(position, parameter)
+
     def _record_gradient(self, position: int, parameter: Any) -> None:
         self._last_gradients[position] = (parameter.grad, parameter.grad._version)
 
@@ -136,10 +143,14 @@ class Steps(StepHooks):
             backward: Runs that pass here instead, so that gradients are sent meanwhile. Its result is returned.
         """
         optimizer = optimizer or self.optimizers[0]
-        if not self.follows(optimizer) or self.driver.position(optimizer) in self._synced:
+        if not self.follows(optimizer):
+            return None if backward is None else backward()
+        if self.driver.position(optimizer) in self._synced:
             if backward is None:
                 return None
-            return backward()
+            loss = backward()
+            self.sync_gradients(optimizer)
+            return loss
         has_missed_forward = self._needs_forward and not self._begun and backward is None
         if has_missed_forward and not self._may_begin_late and self.driver.is_clock(optimizer):
             raise RefusalError("attach: the model was not called in training mode; begin steps with run.before_step()")

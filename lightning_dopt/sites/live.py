@@ -94,6 +94,7 @@ class Live:
         """Note that the user's code has overwritten the weights."""
         for fragment in self.fragments:
             self.work[fragment].written = True
+        self.peaks.clear()
 
     def take_work(self, fragments: Sequence[FlatFragment]) -> FragmentWork:
         """Return the work of fragments that are sent together, and count it from zero again."""

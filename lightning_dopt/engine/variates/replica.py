@@ -9,7 +9,9 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
+from typing_extensions import override
 
+from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.inner import before_update
 from lightning_dopt.engine.placement import device_memory, fits
 from lightning_dopt.engine.variates import layers, scales
@@ -35,7 +37,7 @@ _MEASURE_RATE = 0.05
 """Weight of the newest gradient in the scales."""
 
 
-class ControlVariates:
+class ControlVariates(Carried):
     """Corrects the gradients of a replica. Until :meth:`switch_on` it has no hook, and keeps only a sample of the messages.
 
     Args:
@@ -45,6 +47,8 @@ class ControlVariates:
         is_forced: Whether the user wants them without evidence.
         patterns: The option ``corrected`` of the rule.
     """
+
+    key = "variates"
 
     def __init__(
         self,
@@ -160,6 +164,7 @@ class ControlVariates:
         held = (p for group in optimizer.param_groups for p in group["params"])
         return {self._names[id(p)]: p for p in held if id(p) in self._names}
 
+    @override
     def close(self) -> None:
         """Remove the hooks."""
         for hook in self._hooks:
@@ -248,6 +253,7 @@ class ControlVariates:
 
     # ------------------------------------------------------------------ state
 
+    @override
     def state_dict(self) -> dict[str, Any]:
         """Return the state, without copies."""
         return {
@@ -258,6 +264,7 @@ class ControlVariates:
             "steps": dict(self._steps),
         }
 
+    @override
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from saved state."""
         self.close()

@@ -27,7 +27,7 @@ from lightning_dopt.engine.unstepped import UnsteppedWeights, without_optimizer
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import pinned_parameters
 from lightning_dopt.flat.slots import Handover
-from lightning_dopt.lightning import LightningModule, _private, rank_zero_info, rank_zero_warn
+from lightning_dopt.lightning import LightningModule, _private, is_overridden, rank_zero_info, rank_zero_warn
 from lightning_dopt.outer import roles_of
 from lightning_dopt.plan import Plan
 from lightning_dopt.processes import rendezvous
@@ -71,6 +71,8 @@ class LoopDriver:
     """Whether each step is one forward and backward pass of the whole module, unlike Lightning's manual optimization."""
     bucket_views = False
     """Whether the user has asked for DDP's ``gradient_as_bucket_view``."""
+    _may_guard = True
+    """Whether code of the user's may look at the gradients before the update."""
 
     def __init__(
         self,
@@ -274,15 +276,29 @@ class LoopDriver:
         """Run the syncs that come before the forward pass."""
         self.meter.computed()
         self.writes.before_forward()
+        rollbacks = self.engine.rollbacks
+        if rollbacks is not None and not rollbacks.is_fresh:
+            rollbacks.look(self.engine.step + 1)
         if not self.engine.begun:
             with self.padding.kept():
                 self.engine.run(self.engine.before_step())
+            self._accept_syncs()
         elif not self.engine.can_skip_step_hooks:
             self.engine.run(self.engine.before_step())
+        if rollbacks is not None and self.engine.corrections:
+            # They may move the weights until the update.
+            rollbacks.hold()
+
+    def _accept_syncs(self) -> None:
+        engine = self.engine
+        if engine.rollbacks is not None and (engine.runners or engine.corrections or engine.plan.outer_step):
+            engine.rollbacks.synced()
 
     def before_forward(self) -> None:
         """Make the buffers equal that hooks have changed. Unlike :meth:`before_step`, it must not follow the forward pass."""
         engine = self.engine
+        if engine.rollbacks is not None:
+            engine.rollbacks.look(engine.step + 1, is_before_forward=True)
         if engine.buffer_sync is not None and engine.buffer_sync.is_due_before_forward:
             engine.run(engine.buffer_sync.before_forward(engine.step + 1))
 
@@ -376,6 +392,7 @@ class LoopDriver:
     def sync_gradients(self, position: int) -> None:
         """Correct and exchange the gradients of the optimizer with an index, which steps next. Collective."""
         self._note_gradients(position)
+        self.engine.half.guard.may_exist = self._may_guard if self.engine.sees_updates else None
         self.engine.run(self.engine.on_gradients(self._loss_scale(), self.group(position)))
         self.padding.clear_gradients()
 
@@ -423,6 +440,7 @@ class LoopDriver:
         else:
             engine.run(engine.after_step())
         self.writes.synced()
+        self._accept_syncs()
         self.unstepped.remember()
         self._report_adaptations()
 
@@ -546,6 +564,7 @@ class PlanDriver(LoopDriver):
 
     def _watch_masks(self) -> None:
         """Look for masked gradients after the backward pass only if the user has code that runs there."""
+        self._may_guard = checks.may_mask_gradients(self.trainer) or is_overridden("optimizer_step", self.module)
         self.engine.masks.after_backward_every = EVERY if checks.may_mask_gradients(self.trainer) else None
 
 

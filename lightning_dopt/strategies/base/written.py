@@ -3,11 +3,13 @@
 A rank that finds a write stops merging rounds into its weights, and sends no change. It tells the others in the next agreement
 between two steps. Then all drop the messages in flight, and the next round of each sync is a plain average, from which anchors,
 outer optimizers and error memories start again.
+
+State that a replica can forget by itself needs no agreement; :mod:`lightning_dopt.engine.rollbacks` watches for that.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Literal
 
@@ -17,7 +19,9 @@ from typing_extensions import override
 
 from lightning_dopt._utils import later as _later
 from lightning_dopt._utils import user_code
+from lightning_dopt.combine import RelaySum
 from lightning_dopt.engine import Engine
+from lightning_dopt.engine.sync_runner import lanes_of
 from lightning_dopt.engine.writes import Writes
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
@@ -48,9 +52,14 @@ class WrittenWeights(Writes):
         ranks_synchronize = engine.together or engine.world.leave_out is not None
         self.can_restart = remembers and on_write == "agree" and ranks_synchronize
         """Whether the plan remembers weights, and ranks can agree to forget them."""
-        self._obstacle = next((repr(c) for c in engine.plan.corrections if "parameters" in c.slots), None)
+        lanes = lanes_of(runner for runner in engine.runners if runner.uses_earlier_weights)
+        has_whole_weights = engine.inner.parameters is engine.parameters
+        is_own_state = has_whole_weights and all(lane.can_renew_alone for lane in lanes)
+        self._renewed_alone = on_write == "agree" and not ranks_synchronize and is_own_state
+        """Whether each rank forgets the weights without an agreement, which neighbors would reach too late."""
+        self._obstacle = next(_keepers_of_weights(engine), None)
         """Names the part of the plan that would mix written weights with earlier ones, if there is one."""
-        if self._obstacle is None and remembers and not self.can_restart:
+        if self._obstacle is None and remembers and not (self.can_restart or self._renewed_alone):
             self._obstacle = "a plan in which ranks do not wait for each other"
         self.active = on_write == "note" or remembers or self._obstacle is not None
         """Whether the weights are watched."""
@@ -119,6 +128,8 @@ class WrittenWeights(Writes):
     @override
     def stepped(self) -> None:
         self._in_step = False
+        if self.engine.rollbacks is not None:
+            self.engine.rollbacks.end_step(self.engine.step + 1)
         if self.active:
             super().stepped()
 
@@ -136,6 +147,9 @@ class WrittenWeights(Writes):
 
     def protect(self) -> None:
         """Keep written weights out of all rounds until :meth:`restart`. Call it before syncs run; it waits for the device."""
+        if self._renewed_alone and self._obstacle is None and self.was_written():
+            self.engine.renew()
+            self.forget()
         if not (self.can_restart and self.was_written()):
             return
         if self.engine.world.size == 1:
@@ -191,6 +205,16 @@ class WrittenWeights(Writes):
             user_code.warn(
                 f"step {step}: weights were written outside the optimizer, and {obstacle} mixes them with earlier ones; {advice}"
             )
+
+
+def _keepers_of_weights(engine: Engine) -> Iterator[str]:
+    """Yield the components that keep earlier weights, or quantities derived from them, and cannot forget them."""
+    for correction, bound in zip(engine.plan.corrections, engine.corrections, strict=True):
+        if bound.positions or correction.slots - {"gradients"}:
+            yield repr(correction)
+    for sync in engine.plan:
+        if isinstance(sync.combine, RelaySum):
+            yield repr(sync.combine)
 
 
 def updates_last(optimizer: Optimizer) -> bool:

@@ -66,7 +66,7 @@ class PipelineReplicas(PlanDriver):
         self.engine.run(self.engine.wait_pending())
         with self.consensus.own():
             weights = copied({name: value for name, value in self.module.state_dict().items() if not is_absent(value)})
-        return {"weights": weights, "engine": copied(self.engine.state_dict())}
+            return {"weights": weights, "engine": copied(self.engine.state_dict())}
 
     @override
     def close(self) -> None:
