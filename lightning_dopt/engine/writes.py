@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable
+from functools import reduce
 from operator import attrgetter
 from typing import Any
 
@@ -86,7 +88,7 @@ class Writes:
         assert self._last is not None
         # A change from NaN is a write, which `change > limit` would miss. One to NaN is for the checks of the syncs to report.
         is_large = ~(change <= self._limit(change, sudden))
-        is_finite = values(self._last).isfinite().all()
+        is_finite = torch.linalg.vector_norm(values(self._last), math.inf) < math.inf
         self.written = (is_large & is_finite) | self.written
         previous = 0.0 if self._last_change is None else self._last_change
         self._last_change = torch.where(change > 0, change, previous)
@@ -94,7 +96,7 @@ class Writes:
     def _limit(self, change: Tensor, sudden: bool) -> Tensor:
         """Return the largest change that is not a write."""
         step_sizes = [_distance(before, after) for before, after in self._steps]
-        step = torch.stack([change.new_zeros(()), *step_sizes]).max()
+        step = reduce(torch.maximum, step_sizes) if step_sizes else change.new_zeros(())
         if sudden:
             return SUDDEN * step
         limit = ONCE * step
@@ -148,4 +150,5 @@ def _has_single_operation(before: list[int], now: list[int]) -> bool:
 
 
 def _distance(one: WeightSample, other: WeightSample) -> Tensor:
-    return (values(one) - values(other)).abs().max().float()
+    # An accelerator pays for each operation in each step.
+    return torch.dist(values(one), values(other), math.inf).float()

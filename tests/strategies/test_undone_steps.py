@@ -98,8 +98,8 @@ def between_neighbors(world):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         distance = float((fit(world, plans.noloco(4), Resets(9), 20) - 0.25).abs().max())
-        fit(world, plans.relay_sgd(), Resets(5), 7)
-        fit(world, plans.masha(), Resets(5), 7)
+        fit(world, plans.relay_sgd(), Resets(6), 8)
+        fit(world, plans.masha(), Resets(6), 8)
     return distance, [str(each.message) for each in caught if "written" in str(each.message)]
 
 
