@@ -152,7 +152,8 @@ class Plan(Part):
             finite.
         on_nonfinite: What to do if gradients of any rank are not finite. ``"raise"``: all ranks raise the same
             ``FloatingPointError``, which names the ranks and the step. Parameters are as before the step, but
-            memories may include its messages, with zeros for gradients that were not finite. ``"skip"``:
+            memories may include its messages, with zeros for gradients that were not finite. In a Trainer or an attached loop,
+            the error comes at the update, and only if the user's code has left the NaN in the gradients. ``"skip"``:
             all ranks skip the step, and their optimizers and codec memories do not change. ``"ignore"``: gradients are
             not checked. ``"auto"`` means ``"raise"`` for gradients that are compressed over the complete graph,
             otherwise ``"ignore"``, as in ``DDPStrategy``. Before parameters are sent, a rank raises an error if they

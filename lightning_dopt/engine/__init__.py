@@ -9,7 +9,33 @@ A round passes through these classes, from the top down::
     Channel           keeps the codec's state, and chooses the transport
     MessageExchange   adds the error memory, encodes, transfers, decodes and combines
 
-``Engine`` gets its constructor from ``assembly``, its forecasts of steps from ``outlook``, and its checkpoints from ``state``.
+Modules, by their job:
+
+* **The engine** is in ``engine``. It gets its constructor from ``assembly``, its runners from ``build``, its forecasts of steps
+  from ``outlook``, and its checkpoints from ``state``. ``on_lanes`` gathers the parameters for its methods, ``inner`` knows the
+  optimizers, and ``start`` makes the first weights equal.
+* **A round** is scheduled by ``due``, and runs through ``rounds``, ``sync_runner`` and ``lane_runner``. ``buffer_sync`` and
+  ``buffer_copies`` add the module's buffers, and ``packed`` sends chosen elements only.
+* **Gradients** run through ``gradient_half`` and ``gradient_runner``. ``bucket_order``, ``unreached`` and ``hops`` decide when
+  a bucket moves, and ``alarm`` spares the flags.
+* **A message** passes ``channel``, ``exchange``, ``encoder``, ``transfers``, ``received`` and ``weighted``, and is a ``flight``
+  meanwhile, perhaps on a ``side_stream``. ``phased``, ``by_neighbor`` and ``sites`` are other kinds of channels.
+* **Outer steps** move an anchor in ``outer_step``, and a replica in ``own_steps`` and ``replica_step``. ``traits`` has the facts
+  that they need, ``table_steps`` scales the steps of embeddings, and ``variates`` corrects for different data.
+* **State between steps** has one interface, in ``carried``. ``carried_syncs`` and ``channel_state`` hold that of the syncs, and
+  ``resolved`` the choices that a resumed run keeps.
+* **Undone steps** are found by ``spikes``, and by ``writes`` and ``rollbacks`` from a sample of ``lines``. ``findings`` reads
+  their results from an accelerator.
+* **The link** is fitted by ``link_fitter`` for rounds, and by ``codec_fitter`` and ``codec_ladder`` for gradients. They measure
+  with ``shared_times`` and ``device_clock``.
+* **The place of the state** is chosen by ``placement`` and ``host_memory``, and described by ``storage``. ``staging`` copies it.
+* **Weights that must not move** are the subject of ``zero_rates``, ``padding``, ``masked_gradients``, ``spreading`` and
+  ``unstepped``.
+* **Guards** are ``nonfinite``, ``checks`` and ``drift``, and the warnings of ``excess`` and ``gossip_pull``. ``late`` and
+  ``lost_peers`` are for ranks that miss a round or fail.
+* **The mean of the replicas** is computed by ``mean``, or spared by ``equal`` and ``shared_model``. ``distance`` estimates how
+  far they are apart.
+* **Without processes**, ``simulate`` runs many ranks, and ``forecast`` counts bytes, time and memory.
 
 Terms:
 

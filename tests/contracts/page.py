@@ -64,16 +64,19 @@ Your code may write trained weights between two optimizer steps, as for a rollba
 | strategies | after a write |
 |---|---|
 | plans with an outer optimizer, compressed changes or a delay, also between nodes, pipelines, sites and elastic workers | results in flight are dropped, the next round is an uncompressed average, and outer momentum and error feedback start again |
+| `fast_gossip`, `outer_step=True`, `noloco` | each replica forgets its progress and outer momentum, without a message |
+| compressed gradients | error feedback starts again, in the buckets that were mostly written |
+| compressed gossip | the mean of the replicas stays as written, and each differs from it by the codec's error |
 | `async_local` | the weights replace the hub's at the end of the phase; writes in two phases in a row get a warning |
 | `async_gossip`, `a2cid2`, `dadao` | a warning, unless the write is in `on_validation_end` |
-| corrections that remember weights, such as `scaffold`; outer steps or delays between neighbors | a warning |
+| corrections that remember weights, such as `scaffold`; `relay_sgd`; changes or delays between neighbors | a warning |
 | all others | nothing is needed |
 
 The following changes are mistaken for training, so an outer step amplifies them:
 
 * A constraint that follows each step, such as a clamp, if it changes the weights by at most ten times the size of a step.
 * A write that covers less than a row or a column, or is less than twice the size of a step. This applies only if it goes through `.data`, or comes within 16 steps of another in-place operation.
-* A write in `on_before_optimizer_step`.
+* A write in `on_before_optimizer_step`, except under `fast_gossip`, `outer_step=True` and compressed gradients.
 * A write in the forward pass, if the run has pipeline stages, shards, corrections or an optimizer of another package.
 
 On a sharded weight, write `p[k] = x`: `p[k].zero_()` changes only a copy that torch has gathered, and is not noticed.

@@ -12,6 +12,7 @@ from lightning_dopt import plans
 from lightning_dopt.compress import DenseBelow, LowRank
 from lightning_dopt.compress.base import Room
 from lightning_dopt.compress.rounded_sum import rounded_sum
+from lightning_dopt.engine.codec_fitter import CodecFitter
 from lightning_dopt.engine.codec_ladder import FOUR_BITS, CodecLadder, StepTimes
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.engine.simulate import Simulation
@@ -191,3 +192,15 @@ def test_its_outer_step_is_that_of_slow_link_on_one_replica():
     both = plans.compressed_ddp(dopt.Identity(), outer_step=True), dopt.Plan([rounds]).across_machines(4)
     ours, expected = (weights_of(simulation(plan, optimizer=torch.optim.Adam).run(24)) for plan in both)
     torch.testing.assert_close(ours, expected, rtol=0, atol=0.01)
+
+
+@pytest.mark.parametrize(("seconds_per_byte", "compresses"), [(1e-2, True), (1e-7, False)])
+def test_without_a_virtual_link_the_codec_follows_the_measured_times(seconds_per_byte, compresses, monkeypatch):
+    def scripted(fitter):
+        travel = seconds_per_byte * fitter.ladder.nbytes[fitter.ladder.rung]
+        return StepTimes(1.0 + travel, travel)
+
+    monkeypatch.setattr(CodecFitter, "_own_times", scripted)
+    run = simulation(plans.adaptive_ddp(), 2).run(16)
+    (codec,) = {engine.codec_fitter.codec for engine in run.engines}
+    assert isinstance(codec, LowRank) == compresses

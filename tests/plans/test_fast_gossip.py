@@ -11,6 +11,7 @@ from lightning.pytorch.strategies import StrategyRegistry
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
+from lightning_dopt.comm.simulated import SimulatedWorld
 from lightning_dopt.engine.simulate import Simulation
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.topology import RoundRobin
@@ -81,6 +82,23 @@ def test_a_write_is_kept_and_not_amplified():
 
     written, plain = (simulation(plans.fast_gossip(), backward=each).run(16) for each in (shifts, noise))
     torch.testing.assert_close(written.stacked("a").mean(0), plain.stacked("a").mean(0) + 1, rtol=0, atol=1e-4)
+
+
+def test_a_table_gets_no_outer_step():
+    def trained(plan, roles):
+        weights = {name: value.requires_grad_() for name, value in drawn(0).items()}
+        optimizer = adam(weights.values())
+        engine = dopt.Engine(plan, weights, SimulatedWorld.create(1)[0], optimizers=[optimizer], roles=roles)
+        for step in range(8):
+            engine.run(engine.before_step())
+            noise(0, weights, step)
+            optimizer.step()
+            engine.run(engine.after_step())
+        return weights
+
+    stepped, plain = (trained(plans.gossip(outer_step=each), {"a": "table"}) for each in (True, False))
+    assert torch.equal(stepped["a"], plain["a"])
+    assert not torch.allclose(stepped["b"], plain["b"], atol=1e-3)
 
 
 def test_a_save_between_two_outer_steps_resumes_bit_for_bit():
