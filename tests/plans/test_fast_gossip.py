@@ -84,7 +84,7 @@ def test_a_write_is_kept_and_not_amplified():
     torch.testing.assert_close(written.stacked("a").mean(0), plain.stacked("a").mean(0) + 1, rtol=0, atol=1e-4)
 
 
-def test_a_table_gets_no_outer_step():
+def test_a_table_gets_no_outer_step_and_no_state_for_one():
     def trained(plan, roles):
         weights = {name: value.requires_grad_() for name, value in drawn(0).items()}
         optimizer = adam(weights.values())
@@ -94,11 +94,12 @@ def test_a_table_gets_no_outer_step():
             noise(0, weights, step)
             optimizer.step()
             engine.run(engine.after_step())
-        return weights
+        return weights, engine.state_dict()
 
-    stepped, plain = (trained(plans.gossip(outer_step=each), {"a": "table"}) for each in (True, False))
+    (stepped, state), (plain, _) = (trained(plans.gossip(outer_step=each), {"a": "table"}) for each in (True, False))
     assert torch.equal(stepped["a"], plain["a"])
     assert not torch.allclose(stepped["b"], plain["b"], atol=1e-3)
+    assert sum(lane["progress"].numel() for lane in state["outer_step"]) == sum(stepped[name].numel() for name in "bcd")
 
 
 def test_a_save_between_two_outer_steps_resumes_bit_for_bit():
