@@ -513,12 +513,21 @@ class PlanDriver(LoopDriver):
 
     module: LightningModule
 
-    def __init__(self, trainer: Any, *arguments: Any, **options: Any) -> None:
+    def __init__(
+        self,
+        trainer: Any,
+        make: Callable[[OptimizerIndex], Engine],
+        clock: int = 0,
+        step_seconds: float | None = None,
+        watches: bool = True,
+        on_write: OnWrite = "agree",
+        plan: Plan | None = None,
+    ) -> None:
         self.trainer = trainer
         self._patches = ExitStack()
         self.automatic = trainer.lightning_module.automatic_optimization
         self.bucket_views = bool(trainer.strategy.options_of_ddp.get("gradient_as_bucket_view"))
-        super().__init__(TrainerLoop(trainer), *arguments, **options)
+        super().__init__(TrainerLoop(trainer), make, clock, step_seconds, watches, on_write, plan)
         self.meter.trainer = trainer
 
     @override
