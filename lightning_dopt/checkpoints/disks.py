@@ -98,20 +98,28 @@ class Disks:
             Exception: on all ranks, if ``action`` has failed on one. An error of the disk is a refusal. Any other error passes
                 unchanged on its own rank, so that a bug keeps its traceback. The other ranks raise a refusal that names the node.
         """
+        results: list[T] = []
+        self.agreed_on(what, lambda: results.append(action()), kind)
+        return results[0]
+
+    def agreed_on(self, what: str, action: Callable[[], T], kind: type[Exception] = OSError) -> T:
+        """Like :meth:`agreed`, but return to all ranks the plain data that the action has returned on the first."""
         try:
             with refusing_os_errors():
                 result = action()
         except Exception as error:
             line = f"{what} on {self.node}: {first_line(error)}"
             # The other ranks wait in the gather below.
-            self.gather(line)
+            self.gather((line, None))
             if isinstance(error, OSError) and error.errno is not None:
                 raise as_refusal(OSError(error.errno, line)) from error
             raise
-        for failure in self.gather("").values():
+        outcomes = self.gather(("", result))
+        for failure, _ in outcomes.values():
             if failure:
                 raise as_refusal(kind(failure))
-        return result
+        _, first_result = outcomes[min(outcomes)]
+        return first_result
 
     def with_files(
         self, what: str, have: Mapping[str, str], need: Collection[str], use: Callable[[dict[str, str]], T]

@@ -136,7 +136,7 @@ def agree(disks: Disks, paths: own_paths.OwnPaths, path: Any, trainer: Any, want
             return None
         return _newest_of_any_name(trainer)
 
-    found = disks.from_first(disks.agreed("cannot list checkpoints", search_on_first_rank))
+    found = disks.agreed_on("cannot list checkpoints", search_on_first_rank)
     if found:
         rank_zero_warn(f"ckpt_path='last' resumes from {found}, the newest checkpoint; remove ckpt_path for a new run")
     return found

@@ -147,8 +147,7 @@ class RankFiles(ParallelStrategy):
 
         def remove() -> None:
             with warns_on_error(f"files of {filepath} cannot be removed"):
-                remove_main(filepath)
-                self.store.remove(filepath, now=not training)
+                self.store.remove(filepath, lambda: remove_main(filepath), now=not training)
 
         self.store.after_saves(remove)  # the checkpoint that replaces it may not be written yet
 

@@ -217,7 +217,7 @@ class RankReader:
         if rank not in lacking and any(_is_large(file, own_file) for file in source_files):
             read_again = own_file
         self._fill_references(main, tag, completion, sources, lacking, read_again)
-        self.saves.continues(self.paths.here(main.path), tag)
+        self.saves.continues(tag)
         return completion.state(), []
 
     def read_again(self, main: Main) -> None:

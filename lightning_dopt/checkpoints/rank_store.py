@@ -23,7 +23,7 @@ from lightning_dopt.checkpoints.rank_reader import STAMP, RankReader, State, Sto
 from lightning_dopt.checkpoints.rank_reader import Main as Main
 from lightning_dopt.checkpoints.sharing import SharedDisks
 from lightning_dopt.files.text import first_line
-from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 
 
 class Save(NamedTuple):
@@ -41,8 +41,8 @@ class Save(NamedTuple):
     """If the other ranks may still be writing: waits for them, and raises if any has failed. Collective."""
 
 
-_Removals = list[tuple[str, list[str]]]
-"""Checkpoints that rank 0 has removed, each as its path and the tags of its saves."""
+_Removals = list[tuple[str, str | None]]
+"""What rank 0 has decided to remove: the path of a checkpoint, and the tag of a save or ``None`` for its other files."""
 
 
 class _SaveProposal(NamedTuple):
@@ -52,8 +52,8 @@ class _SaveProposal(NamedTuple):
     """The path of the main file, and the folders that it may be relative to."""
     tag: str
     removed: _Removals
-    renamed: list[str]
-    """The saves at this path that stay, because their main file has another name now."""
+    found: list[str]
+    """The saves that have a folder for this path on the rank's disk."""
     is_large: bool
     """Whether the rank's file would be worth references."""
 
@@ -76,7 +76,7 @@ class RankStore(RankReader):
         self.commits = 0
         """The number of saves that all ranks have completed together."""
         self._orphans = Orphans()
-        self._renamed: list[str] = []
+        self._has_told_of_vanished = False
         self._shared = SharedDisks()
         self.witness = whole_files.Witness()
         self._background: Background | None = None
@@ -187,7 +187,7 @@ class RankStore(RankReader):
             location=(str(path), own_paths.bases()),
             tag=self.saves.new(step),
             removed=removed,
-            renamed=self._orphans.renamed_from(str(path)),
+            found=self._found(self.paths.here(path)),
             is_large=whole_files.keeps_everything(ranks.checkpoint_io) and references.worth_it(own),
         )
         proposals = disks.gather_records(proposal)
@@ -195,9 +195,17 @@ class RankStore(RankReader):
         first = proposals[min(proposals)]
         path = self._translate(path, *first.location)
         self._remove_here(first.removed, path)
-        self._renamed = first.renamed
+        if ranks.global_rank == 0:
+            gone = {tag for _, tag in removed}
+            found = [tag for each in proposals.values() for tag in each.found if tag not in gone]
+            self._orphans.add(path, self.saves.are_own(found), self._is_searchable(path))
         save = Save(path, first.tag, complete=len(proposals) == ranks.world_size, ranks=tuple(proposals))
         return save, all(each.is_large for each in proposals.values())
+
+    def _found(self, path: str) -> list[str]:
+        with warns_on_error(f"earlier files of {path} stay"):
+            return replica_files.saves(path)
+        return []
 
     def agree_on_path(self, path: Any) -> str:
         """Return the path on this machine of a checkpoint without files of the ranks. Collective."""
@@ -214,21 +222,28 @@ class RankStore(RankReader):
         Raises:
             OSError: the main file cannot be written; the checkpoint before stays.
         """
-        self.writers().agreed(f"cannot write {save.path}", write_main)
-        if self.ranks.interrupted:
-            # Ranks could not agree on this save, so the files of the one before stay.
-            return
-        self._committed.add(save.path)
-        self.commits += 1
-        if self._can_judge_orphans(save.path):
-            self._orphans.add(save.path, save.tag)
-        with warns_on_error(f"{save.path} is saved, but files of the save before stay"):
-            self.saves.keep_latest(save.path, save.tag, self.ranks.checkpoint_io, self._renamed)
+        ranks = self.ranks
 
-    def _can_judge_orphans(self, path: str) -> bool:
-        """Return whether this rank has a main file that it can search, and not a folder of shards or a custom format."""
-        is_usual_file = whole_files.keeps_everything(self.ranks.checkpoint_io) and self.remove_more is None
-        return self.ranks.global_rank == 0 and is_usual_file and whole_files.is_local(path)
+        def write_and_judge() -> _Removals:
+            # If the run has failed, ranks could not agree on this save, so the files of the one before stay.
+            judges = ranks.global_rank == 0 and not ranks.interrupted
+            if judges:
+                self._orphans.give_up(save.path)
+            write_main()
+            if not judges:
+                return []
+            self._orphans.add(save.path, [save.tag], self._is_searchable(save.path))
+            # A main file that is still being written has replaced nothing yet.
+            return [] if whole_files.in_background(ranks.checkpoint_io) else self._take_orphans()
+
+        removed = self.writers().agreed_on(f"cannot write {save.path}", write_and_judge)
+        if not ranks.interrupted:
+            self._committed.add(save.path)
+            self.commits += 1
+            self._remove_here(removed, None)
+
+    def _is_searchable(self, path: str) -> bool:
+        return whole_files.keeps_everything(self.ranks.checkpoint_io) and whole_files.is_local(path)
 
     def commit_state(self, save: Save, main: State, write: Callable[[State, Any], None], options: Any) -> None:
         """:meth:`commit` with the contents of the main file, which gets its name when the files of all ranks are complete."""
@@ -289,37 +304,61 @@ class RankStore(RankReader):
         if background is not None:
             whole_files.finish(background.io)
 
-    def remove(self, path: Any, now: bool) -> None:
-        """Remove the ranks' files of a checkpoint. Not collective.
+    def remove(self, path: Any, remove_main: Callable[[], None], now: bool) -> None:
+        """Remove a checkpoint with those files of the ranks that no other checkpoint needs. Not collective.
 
         Args:
             path: Path of the main file.
-            now: Whether every rank removes them at once. Otherwise rank 0 decides, and other disks follow at the next save or
-                :meth:`sweep`: callbacks that rank a metric of their own may keep different checkpoints on each rank.
+            remove_main: Removes it.
+            now: Whether every rank removes its files at once. Otherwise rank 0 decides, and other disks follow at the next save
+                or :meth:`sweep`: callbacks that rank a metric of their own may keep different checkpoints on each rank.
         """
-        self._committed.discard(self.paths.here(path))
-        if now:
-            self._remove_here([(str(path), replica_files.saves(self.paths.here(path)))], None)
-        elif self.ranks.global_rank == 0:
-            self._removed.append((str(path), replica_files.remove(path)))
+        here = self.paths.here(path)
+        self._committed.discard(here)
+        if not now and self.ranks.global_rank > 0:
+            remove_main()
+            return
+        is_searchable = self._is_searchable(here)
+        has_vanished = is_searchable and not now and not whole_files.exists(here)
+        self._orphans.add(here, replica_files.saves(here), is_searchable)
+        self._orphans.give_up(here, unseen=now)
+        remove_main()
+        removed = self._take_orphans(here)
+        # Shards on other disks may belong to a folder that was renamed on this one.
+        if not has_vanished:
+            removed.append((here, None))
+        self._remove_here(removed, None)
+        if not now:
+            self._removed += removed
 
     def sweep(self) -> None:
         """Remove from all disks what rank 0 has removed since the last save. Collective."""
-        self.wait()
+        self._background = None
+        whole_files.finish(self.ranks.checkpoint_io)
         removed = self.writers().from_first(self._take_removed())
         self._remove_here(removed, None)
 
     def _take_removed(self) -> _Removals:
         removed, self._removed = self._removed, []
-        return removed + self._orphans.take()
+        return removed + self._take_orphans()
+
+    def _take_orphans(self, only_at: str | None = None) -> _Removals:
+        removed: _Removals = list(self._orphans.take(only_at))
+        if self._orphans.vanished and not self._has_told_of_vanished:
+            self._has_told_of_vanished = True
+            rank_zero_info(
+                f"{self._orphans.vanished} is gone, so its replicas are removed, as will be those of further checkpoints that "
+                "stay away. To keep them, move the folder .replicas along with a checkpoint."
+            )
+        return removed
 
     def _remove_here(self, removed: _Removals, written: str | None) -> None:
-        """Repeat removals on this rank's disk. The folder of the checkpoint ``written`` stays, since ranks write into it now."""
-        for named, tags in removed:
+        """Carry out removals on this rank's disk. The folder of the checkpoint ``written`` stays, since ranks write into it now."""
+        for named, tag in removed:
             path = self.paths.here(named)
             with warns_on_error(f"files of {path} cannot be removed"):
-                replica_files.remove(path, tags, keep_folder=path == written)
-                if self.remove_more is not None:
+                replica_files.remove(path, [] if tag is None else [tag], keep_folder=path == written)
+                if tag is None and self.remove_more is not None:
                     self.remove_more(path)
 
 

@@ -14,7 +14,7 @@ import re
 import shutil
 import tempfile
 import uuid
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -25,7 +25,6 @@ import torch
 from lightning_dopt.checkpoints import whole_files
 from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import CheckpointIO
 
 TAG = re.compile(r"step=\d+-[0-9a-f]{8}")
 _SUFFIX = ".replica"
@@ -46,8 +45,8 @@ def new_tag(global_step: int, run: str | None = None) -> str:
 
 
 def folder(path: str | os.PathLike[str], tag: str) -> str:
-    """The folder of the replicas' files of the checkpoint at ``path`` (links are followed)."""
-    return f"{resolve(path)}.replicas/{tag}"
+    """The folder of the replicas' files of the checkpoint at ``path``; a reader first follows a link with :func:`resolve`."""
+    return f"{place(path)}.replicas/{tag}"
 
 
 def file(path: str | os.PathLike[str], tag: str, rank: int, size: int) -> str:
@@ -57,7 +56,7 @@ def file(path: str | os.PathLike[str], tag: str, rank: int, size: int) -> str:
 
 def candidates(path: str | os.PathLike[str], tag: str, rank: int, size: int) -> list[str]:
     """The paths at which a reader looks for the file of one replica: the present one, and that of earlier releases."""
-    present = file(path, tag, rank, size)
+    present = file(resolve(path), tag, rank, size)
     return [present, present.removesuffix(_SUFFIX) + ".ckpt"]
 
 
@@ -79,7 +78,7 @@ def local(path: Any) -> Iterator[Any]:
 
 def saves(path: str | os.PathLike[str]) -> list[str]:
     """The tags of the saves that have a folder for the checkpoint at ``path``; the user's own files there are left out."""
-    return [name for name in whole_files.names(f"{path}.replicas") if TAG.fullmatch(name)]
+    return [name for name in whole_files.names(f"{place(path)}.replicas") if TAG.fullmatch(name)]
 
 
 def saved_as(path: str, tag: str) -> list[str]:
@@ -97,74 +96,57 @@ def announce(path: str | os.PathLike[str]) -> None:
     """
     if whole_files.is_local(path):
         with suppress(OSError):  # writing the file will say why
-            os.makedirs(f"{resolve(path)}.replicas", exist_ok=True)
+            os.makedirs(f"{place(path)}.replicas", exist_ok=True)
 
 
 class Saves:
-    """Names the saves of one run, and removes older ones of this run and of runs that it continues.
-
-    Other files in the same folder stay: those of another run that saves under the same name, or the user's.
-    """
+    """Names the saves of one run, and knows those of the runs that it continues."""
 
     def __init__(self) -> None:
         self._run = new_run()[:_RUN_DIGITS]
         self._count = 0
         self._known = {self._run}
-        self._latest: dict[str, str] = {}
 
     def new(self, global_step: int) -> str:
         """The folder name of the next save; all ranks use that of rank 0."""
         self._count += 1
         return f"step={global_step}-{self._run}{self._count % 4096:03x}"
 
-    def continues(self, path: str | os.PathLike[str], tag: str) -> None:
+    def continues(self, tag: str) -> None:
         """Note that this run continues from a save."""
         self._known.add(_run_of(tag))
-        self._latest[resolve(path)] = tag
 
-    def keep_latest(
-        self, path: str | os.PathLike[str], tag: str, io: CheckpointIO, spared: Collection[str] = ()
-    ) -> None:
-        """Remove all saves of these runs for a checkpoint except ``tag`` and the ``spared``, after ``io`` was given the main file.
+    def are_own(self, tags: Iterable[str]) -> list[str]:
+        """Leave out the saves of other runs, which may save under the same name at the same time."""
+        return [tag for tag in tags if _run_of(tag) in self._known]
 
-        If ``io`` writes in the background, the save before it stays, too.
-        """
-        kept: set[str | None] = {tag, *spared}
-        if whole_files.in_background(io):
-            kept.add(self._latest.get(resolve(path)))
-        # The tag has the name that rank 0 has given the run, which the other ranks learn here.
-        self.continues(path, tag)
-        for name in saves(resolve(path)):
-            if name not in kept and _run_of(name) in self._known:
-                whole_files.discard(folder(path, name))
+
+def follows(tag: str, other: str) -> bool:
+    """Return whether a save is the other one, or a later one of the same run."""
+    return _run_of(tag) == _run_of(other) and _parsed(tag) >= _parsed(other)
 
 
 def prune_before(path: str | os.PathLike[str], tag: str) -> None:
     """Remove the replicas of saves before ``tag``: of other fits, and of earlier steps of the same fit."""
     step, run = _parsed(tag)
-    for name in saves(resolve(path)):
+    for name in saves(path):
         other_step, other_run = _parsed(name)
         if other_run != run or other_step < step:
             whole_files.discard(folder(path, name))
 
 
-def remove(path: str | os.PathLike[str], tags: Collection[str] | None = None, keep_folder: bool = False) -> list[str]:
-    """Remove the replicas' files of a checkpoint, and their folder if it has no other files.
+def remove(path: str | os.PathLike[str], tags: Iterable[str], keep_folder: bool = False) -> None:
+    """Remove the replicas' files of some saves of a checkpoint, and their folder if it has no other files.
 
     Args:
         path: Path of the main file.
-        tags: The saves to remove; ``None`` means all.
+        tags: The saves to remove.
         keep_folder: Whether the folder stays, because other ranks write into it.
-
-    Returns:
-        The tags of the saves that were removed.
     """
-    removed = [name for name in saves(path) if tags is None or name in tags]
-    for name in removed:
-        whole_files.discard(f"{path}.replicas/{name}")
+    for tag in tags:
+        whole_files.discard(folder(path, tag))
     if not keep_folder:
-        whole_files.discard_if_empty(f"{path}.replicas")
-    return removed
+        whole_files.discard_if_empty(f"{place(path)}.replicas")
 
 
 def pointer(tag: str, size: int, plan: str, means: list[float] | None = None, **more: Any) -> dict[str, Any]:
@@ -239,4 +221,11 @@ def resolve(path: str | os.PathLike[str]) -> str:
     """A local path with ``~`` and links followed; an address as it is."""
     if whole_files.is_local(path):
         return whole_files.real(path)
+    return str(path)
+
+
+def place(path: str | os.PathLike[str]) -> str:
+    """The same for a write, which replaces a link in the last part of the path."""
+    if whole_files.is_local(path):
+        return whole_files.entry(path)
     return str(path)

@@ -48,7 +48,7 @@ def save(disks: Disks, path: str, leader: bool, checkpoint: State, key: str, wri
     rank = disks.ranks.global_rank
     is_local = whole_files.is_local(path)
     with tempfile.TemporaryDirectory(prefix="dopt-checkpoint-") as staging:
-        part = f"{whole_files.real(path)}.part" if is_local else os.path.join(staging, "part")
+        part = f"{whole_files.entry(path)}.part" if is_local else os.path.join(staging, "part")
         disks.agreed(what, lambda: _make_room(path, part, rank, leader))
         disks.agreed(what, lambda: write(part))
         own = _own_files(part, rank)
@@ -139,7 +139,7 @@ def _publish(address: str) -> None:
 
 def _move_shards(part: str, path: str, names: list[str]) -> None:
     """Move shards to their place on a disk that rank 0 does not see; on its own disk it has moved the whole folder."""
-    target = whole_files.real(path)
+    target = whole_files.entry(path)
     for name in names:
         if os.path.exists(os.path.join(part, name)):
             os.makedirs(target, exist_ok=True)
@@ -150,7 +150,7 @@ def _move_shards(part: str, path: str, names: list[str]) -> None:
 
 def remove_own(path: str, rank: int) -> None:
     """Remove a rank's shards of a checkpoint from a disk that rank 0 does not see."""
-    if whole_files.is_local(path):
+    if whole_files.is_local(path) and not os.path.islink(whole_files.entry(path)):
         for name in _own_files(path, rank):
             with suppress(FileNotFoundError):
                 held.remove(os.path.join(whole_files.real(path), name))
@@ -289,7 +289,8 @@ def _sound_files(folder: str, current: bool, sums: dict[str, int] | None) -> dic
     if sums is None:
         names = whole_files.names(folder)
         return {name: os.path.join(folder, name) for name in names if current or name.endswith(".distcp")}
-    part = f"{whole_files.real(folder)}.part"
+    folder = whole_files.real(folder)
+    part = f"{folder}.part"
 
     def is_sound(place: str, name: str) -> bool:
         file = os.path.join(place, name)

@@ -158,7 +158,7 @@ def replace(path: str | os.PathLike[str], write: Callable[[str], None]) -> None:
     """Replace a file atomically: ``write`` creates it under a temporary name, then it is renamed.
 
     Args:
-        path: A local path, with links followed, or an address that fsspec knows.
+        path: A local path, or an address that fsspec knows. A link is replaced, and its target stays.
         write: Called with the temporary name.
     """
     if is_local(path):
@@ -182,7 +182,7 @@ def staged(checkpoint: dict[str, Any], path: str | os.PathLike[str]) -> Abstract
 
 @contextmanager
 def _staged(path: str | os.PathLike[str], write: Callable[[str], None]) -> Iterator[None]:
-    target = real(path)
+    target = entry(path)
     folder = os.path.dirname(target)
     part = f"{target}.part"
     os.makedirs(folder, exist_ok=True)
@@ -216,9 +216,10 @@ def exchange(part: str, path: str | os.PathLike[str]) -> None:
     Raises:
         IsADirectoryError: ``path`` is a folder with files that do not belong to a checkpoint.
     """
-    target = real(path)
+    target = entry(path)
     before = f"{target}.before"
-    if os.path.isdir(target):
+    is_folder = os.path.isdir(target) and not os.path.islink(target)
+    if is_folder:
         for name in os.listdir(target):
             if not _SHARDED.fullmatch(name):
                 raise IsADirectoryError(f"{path} has other files, such as {name!r}: the checkpoint is at {part}")
@@ -226,8 +227,8 @@ def exchange(part: str, path: str | os.PathLike[str]) -> None:
         for name in files:
             to_disk(os.path.join(folder, name))
         to_disk(folder)
-    are_files = not os.path.isdir(part) and not os.path.isdir(target)
-    if are_files or not os.path.exists(target):
+    are_files = not os.path.isdir(part) and not is_folder
+    if are_files or not os.path.lexists(target):
         held.replace(part, target)
     elif not _swap(part, target):
         remove(before)
@@ -250,18 +251,17 @@ def _swap(one: str, other: str) -> bool:
 
 def latest(path: Any) -> Any:
     """``path``, or the old version if the process was killed while :func:`exchange` replaced it."""
-    before = f"{real(path)}.before"
-    if not os.path.exists(real(path)) and os.path.exists(before):
-        return before
-    return path
+    if os.path.exists(real(path)):
+        return path
+    return next(filter(os.path.exists, (f"{entry(path)}.before", f"{real(path)}.before")), path)
 
 
 @refusing_os_errors()
 def remove(path: str) -> None:
-    """Remove a file or a folder, if it exists."""
-    if os.path.isdir(path):
+    """Remove a file, a link or a folder, if it exists."""
+    if os.path.isdir(path) and not os.path.islink(path):
         held.remove_folder(path)
-    elif os.path.exists(path):
+    elif os.path.lexists(path):
         held.remove(path)
 
 
@@ -322,6 +322,12 @@ def is_local(path: str | os.PathLike[str]) -> bool:
 def real(path: str | os.PathLike[str]) -> str:
     """A local path with ``~`` and links followed."""
     return os.path.realpath(os.path.expanduser(path))
+
+
+def entry(path: str | os.PathLike[str]) -> str:
+    """A local path with ``~`` and the links among its folders followed. A write there replaces a link, not its target."""
+    folder, name = os.path.split(os.path.expanduser(path).rstrip("/"))
+    return os.path.join(os.path.realpath(folder), name)
 
 
 def exists(path: str | os.PathLike[str]) -> bool:

@@ -53,7 +53,7 @@ def failing(error: Exception):
 
 
 def second_of_two(report_of_first: str = "") -> Disks:
-    ranks = SimpleNamespace(global_rank=1, node_rank=1, gather=lambda own: {0: report_of_first, 1: own})
+    ranks = SimpleNamespace(global_rank=1, node_rank=1, gather=lambda own: {0: (report_of_first, None), 1: own})
     return Disks(ranks, together=True)
 
 

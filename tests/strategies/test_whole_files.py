@@ -11,7 +11,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 
 from lightning_dopt import DiLoCoStrategy, PipelineStrategy, ShardedStrategy
-from lightning_dopt.checkpoints.replica_files import Saves
+from lightning_dopt.checkpoints import whole_files
 from lightning_dopt.checkpoints.whole_files import WholeFiles, exchange, latest, replace
 from tests.support.trainer_tools import Regressor, regression, trainer
 
@@ -35,12 +35,30 @@ def test_the_old_file_stays_until_the_new_one_is_whole(tmp_path: Path) -> None:
     assert WholeFiles().load_checkpoint(path) == {"step": 1}
 
 
-def test_links_are_followed(tmp_path: Path) -> None:
-    (tmp_path / "disk").mkdir()
-    (tmp_path / "last.ckpt").symlink_to(tmp_path / "disk" / "a.ckpt")
-    WholeFiles().save_checkpoint({"step": 1}, tmp_path / "last.ckpt")
-    assert (tmp_path / "last.ckpt").is_symlink()
-    assert (tmp_path / "disk" / "a.ckpt").is_file()
+def test_a_write_replaces_a_link_and_follows_linked_folders(tmp_path: Path) -> None:
+    io = WholeFiles()
+    io.save_checkpoint({"step": 1}, tmp_path / "disk" / "best.ckpt")
+    (tmp_path / "saved").symlink_to(tmp_path / "disk")
+    (tmp_path / "disk" / "last.ckpt").symlink_to("best.ckpt")
+    io.save_checkpoint({"step": 2}, tmp_path / "saved" / "last.ckpt")
+    assert (tmp_path / "saved").is_symlink()
+    assert [io.load_checkpoint(tmp_path / "disk" / name)["step"] for name in ("best.ckpt", "last.ckpt")] == [1, 2]
+
+
+@pytest.mark.parametrize("can_swap", [True, False])
+@pytest.mark.parametrize("is_folder", [True, False])
+def test_shards_replace_a_link_and_not_the_folder_behind_it(can_swap, is_folder, tmp_path: Path, monkeypatch) -> None:
+    if not can_swap:
+        monkeypatch.setattr(whole_files, "_swap", lambda *_: False)
+    new = tmp_path / "last.ckpt.part" / "meta.pt" if is_folder else tmp_path / "last.ckpt.part"
+    for file, text in ((tmp_path / "best.ckpt" / "meta.pt", "best"), (new, "last")):
+        file.parent.mkdir(exist_ok=True)
+        file.write_text(text)
+    (tmp_path / "last.ckpt").symlink_to("best.ckpt")
+    whole_files.exchange(str(tmp_path / "last.ckpt.part"), tmp_path / "last.ckpt")
+    assert sorted(os.listdir(tmp_path)) == ["best.ckpt", "last.ckpt"]
+    assert (tmp_path / "best.ckpt" / "meta.pt").read_text() == "best"
+    assert (tmp_path / ("last.ckpt/meta.pt" if is_folder else "last.ckpt")).read_text() == "last"
 
 
 def test_a_full_disk_is_called_by_its_name(tmp_path: Path) -> None:
@@ -110,17 +128,6 @@ def test_every_strategy_writes_so_unless_the_user_chooses(made: type[DiLoCoStrat
         assert type(given.checkpoint_io) is inner
 
 
-def test_while_a_main_file_may_still_be_written_the_save_before_stays(tmp_path: Path) -> None:
-    saves, path = Saves(), tmp_path / "last.ckpt"
-    tags = [saves.new(step) for step in range(4)]
-    for k, tag in enumerate(tags):
-        (tmp_path / "last.ckpt.replicas" / tag).mkdir(parents=True)
-        saves.keep_latest(path, tag, AsyncCheckpointIO(WholeFiles()))
-        assert sorted(os.listdir(tmp_path / "last.ckpt.replicas")) == tags[max(0, k - 1) : k + 1]
-    saves.keep_latest(path, tags[-1], WholeFiles())
-    assert os.listdir(tmp_path / "last.ckpt.replicas") == tags[-1:]
-
-
 def test_a_file_gets_its_folder_and_is_on_disk_before_its_name(tmp_path: Path, monkeypatch) -> None:
     """A machine that loses power keeps only what was synced, and a new name only if its folder was."""
     path, synced = tmp_path / "new" / "last.ckpt", []
@@ -143,16 +150,6 @@ def test_at_an_address_a_save_that_fails_keeps_the_only_whole_file(tmp_path: Pat
     with pytest.raises(OSError, match="no space"):
         replace(address, write)
     assert WholeFiles().load_checkpoint(address) == {"step": 1}
-
-
-def test_a_resumed_run_replaces_the_saves_that_it_continues_and_no_others(tmp_path: Path) -> None:
-    path, first, stranger, resumed = tmp_path / "last.ckpt", Saves(), Saves(), Saves()
-    tags = [first.new(2), stranger.new(2), resumed.new(4)]
-    for tag in tags:
-        (tmp_path / "last.ckpt.replicas" / tag).mkdir(parents=True)
-    resumed.continues(path, tags[0])
-    resumed.keep_latest(path, tags[2], WholeFiles())
-    assert sorted(os.listdir(tmp_path / "last.ckpt.replicas")) == tags[1:]
 
 
 def test_a_plugin_in_the_background_writes_every_save(tmp_path: Path) -> None:
