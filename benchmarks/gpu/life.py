@@ -141,11 +141,12 @@ def _interrupted(place: Place, row: Row, seed: int) -> Path:
         callbacks.append(Terminate(SAVED + 1))
     else:
         callbacks.append(OnExceptionCheckpoint(place.folder, "stopped"))
-        callbacks.append(Terminate(SIGNALED if place.rank == place.size - 1 else -1))
+        # A run that continues without lost ranks stops only for rank 0.
+        signaled = 0 if row.options.get("on_lost_peer") == "continue" else place.size - 1
+        callbacks.append(Terminate(SIGNALED if place.rank == signaled else -1))
     trainer = _trainer(place, row, *callbacks)
     try:
-        patience = {"PATIENCE": 0.0, "STOP_EARLY": 0.0} if row.alone else {"PATIENCE": math.inf}
-        with mock.patch.multiple(stop_signal, **patience):
+        with mock.patch.object(stop_signal, "PATIENCE", 0.0):
             _fit(place, row, trainer, seed)
     except SIGTERMException:
         return place.folder / (f"step={SAVED}.ckpt" if row.alone else "stopped.ckpt")

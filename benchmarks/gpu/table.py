@@ -39,7 +39,7 @@ class Row:
         dropout: Whether the module draws from the device's global generator, so that only the device can repeat the run.
         seeded: Whether codecs or noise draw from a seeded generator of the device. A real GPU gives other numbers than the CPU.
         by_timing: How far the speed of the ranks can move the result, as a share of the way that training took.
-        alone: Whether ranks find no common step soon after SIGTERM, so that the run resumes from the checkpoint before.
+        alone: Whether ranks stop alone after SIGTERM, so that the run resumes from the checkpoint before.
         ignored: Beginnings of the names of metrics that are not compared.
         restarts: Whether the run to compare with is stopped and resumed, too: on the CPU already, that changes the result.
         poisson: Whether batches are drawn by a ``PoissonSampler``.
@@ -94,7 +94,7 @@ STRATEGIES: dict[str, Row] = {
     "adaptive_ddp": Row("adaptive_ddp", {"link": dopt.Link(mbit=0.01), "link_step_seconds": 0.1}, seeded=True),
     "weighted_gossip": Row("weighted_gossip"),
     "compressed_ddp": Row("compressed_ddp"),
-    "lo_fi": Row("lo_fi", alone=True),
+    "lo_fi": Row("lo_fi"),
     "efficient_adam": Row("efficient_adam"),
     "distributed_lion": Row("distributed_lion"),
     "demo": Row("demo", {"k": 4, "chunk": 16}),
@@ -106,7 +106,7 @@ STRATEGIES: dict[str, Row] = {
     "dadao": Row("dadao", module=_small_steps, by_timing=0.5, alone=True),
     "async_local": Row("async_local", {"local_steps": 2}, module=_small_steps, ranks=3, by_timing=0.5, alone=True),
     "dsoba": Row("dsoba", module=TwoLevels),
-    "sparkle": Row("sparkle", module=TwoLevels, alone=True),
+    "sparkle": Row("sparkle", module=TwoLevels),
     "elastic_diloco": Row("elastic_diloco", _ROUNDS, alone=True, restarts=True),
     "sites": Row("sites", _SITE, ignored=_BYTES),
     "zeroth_order": Row("zeroth_order", ignored=_BYTES, module=_sgd),
@@ -159,7 +159,7 @@ OPTIONS: dict[str, Row] = {
     "gossip, two nodes of two": Row("gossip", {"order": "awc", "within": 2}, ranks=4, nodes=2),
     "compressed_ddp, two nodes of two": Row("compressed_ddp", {"within": 2}, ranks=4, nodes=2),
     "tracking, two nodes of two": Row("gossip", {"correction": "gradient_tracking", "within": 2}, ranks=4, nodes=2),
-    "local_sgd, two nodes of two": Row("local_sgd", _ROUNDS | {"within": 2}, ranks=4, nodes=2, alone=True),
+    "local_sgd, two nodes of two": Row("local_sgd", _ROUNDS | {"within": 2}, ranks=4, nodes=2),
     "one rank": Row("diloco", _ROUNDS, ranks=1),
     "streaming DiLoCo": _plan(plans.streaming_diloco(4, 2, 1), steps=12, seeded=True),
     "slow_link with fitted rounds": Row("slow_link", _VIRTUAL_CLOCK, seeded=True),
@@ -169,13 +169,13 @@ OPTIONS: dict[str, Row] = {
     "anchors on the host": Row("diloco", _ROUNDS | {"offload": True}),
     "Grass": Row("compressed_ddp", {"codec": dopt.BF16()}, lambda _: [callbacks.LowRank(2, Grass(every=100))], _plain),
     "PowerSGD": Row("compressed_ddp", {"codec": dopt.ErrorFeedback(dopt.LowRank(1))}),
-    "CHOCO-SGD between neighbors": _plan(plans.choco_sgd(topology=dopt.Ring()), module=_sgd, ranks=4, alone=True),
-    "drift as schedule": _plan(dopt.Plan([dopt.Sync(when=dopt.Drifted(0.02))]), alone=True),
-    "without lost ranks": Row("gossip", _GLOO | {"on_lost_peer": "continue", "topology": dopt.Ring()}, alone=True),
+    "CHOCO-SGD between neighbors": _plan(plans.choco_sgd(topology=dopt.Ring()), module=_sgd, ranks=4),
+    "drift as schedule": _plan(dopt.Plan([dopt.Sync(when=dopt.Drifted(0.02))])),
+    "without lost ranks": Row("gossip", _GLOO | {"on_lost_peer": "continue", "topology": dopt.Ring()}),
     "a sharded site": Row("sites", _SITE | {"inside": "sharded"}, module=_plain, ignored=_BYTES),
     "split replicas": Row("tensor_parallel", _NODES | _MLP, module=partial(_plain, dropout=0.2), dropout=True, ranks=4),
-    "two sites": Row("diloco", _ROUNDS | {"within": 2}, ranks=4, alone=True),
-    "sites over gloo": Row("diloco", _ROUNDS | _GLOO | {"within": 2}, ranks=4, alone=True),
+    "two sites": Row("diloco", _ROUNDS | {"within": 2}, ranks=4),
+    "sites over gloo": Row("diloco", _ROUNDS | _GLOO | {"within": 2}, ranks=4),
     "shards over gloo": Row("flexdemo", _NODES | _GLOO, module=_plain, ranks=4),
     "three degrees of sharding": Row("sharded", {"weight_degree": 1, "gradient_degree": 2}, module=_plain, ranks=4),
     "pipelines over gloo": _pipeline(_GLOO | {"pipeline_size": 2}, module=_plain, ranks=4),

@@ -1,4 +1,4 @@
-"""What an engine will do in the coming steps. Loops ask that in order to skip work, and to find a common step to stop."""
+"""What an engine will do in the coming steps. Loops ask that in order to skip work, and to find a common step to agree."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class EngineOutlook(EngineAssembly):
         """Whether all ranks wait for all at optimizer step ``step`` (default: the coming one), as in an all-reduce.
 
         Plans that only communicate with neighbors never do, nor do rounds that end without the slowest ranks. For them it is every
-        32nd communicating step, so that ranks can agree on something, such as stopping.
+        32nd communicating step, so that ranks can agree on something, such as written weights.
         """
         if step is None:
             step = self.step + 1
@@ -67,14 +67,8 @@ class EngineOutlook(EngineAssembly):
         return all(s.topology.is_mean(self.world.size) or s.when.at_end or s.when.measured for s in syncs)
 
     @property
-    def may_agree_between_syncs(self) -> bool:
-        """Whether no rank waits for this one before all reach their next common sync, as the devices of a replica would."""
-        meets_in_each_step = any(sync.when.period == 1 for sync in self.plan.between_replicas())
-        return self.together and (self.plan.within == 1 or meets_in_each_step)
-
-    @property
     def agreement_requests(self) -> LeaveOut | GradientHalf | None:
-        """The object through which a rank asks all others for an agreement, such as to stop.
+        """The object through which a rank asks all others for an agreement, such as on written weights.
 
         The request travels with the messages of a round. ``None`` if this plan's messages have no room for it.
         """

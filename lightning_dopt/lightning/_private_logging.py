@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -13,6 +14,9 @@ from torch import Tensor
 from lightning_dopt._utils.patch import patched, wrap
 from lightning_dopt.lightning import ModelCheckpoint, Timer
 
+_DICTIONARIES = {"callback": "_callback_metrics", "log": "_logged_metrics", "pbar": "_progress_bar_metrics"}
+"""The attributes of Lightning's logger connector that hold each kind of metrics."""
+
 
 class SyncedValue:
     """A number that is logged with ``sync_dist=True`` among all ranks."""
@@ -21,6 +25,7 @@ class SyncedValue:
         self._result = result
         meta = result.meta
         self.key = f"{meta.fx}.{meta.name}"
+        """The hook, the number of its loader if there are several, and the name."""
         self.names = {meta.name, meta.forked_name(True)}
         """The names of a step's value in ``callback_metrics``."""
         self.operation: str = meta.sync.op
@@ -68,51 +73,92 @@ def take_step_values(stack: ExitStack, trainer: Any, take: Callable[[SyncedValue
     wrap(stack, results, "update_metrics", update)
 
 
-def take_epoch_values(stack: ExitStack, trainer: Any, take: Callable[[list[SyncedValue]], None]) -> None:
-    """Let ``take`` get the values of an epoch or a validation together, where Lightning would reduce them one by one."""
+def take_epoch_values(
+    stack: ExitStack, trainer: Any, take: Callable[[list[SyncedValue]], None], end: Callable[[list[SyncedValue]], None]
+) -> None:
+    """Hand over the values of an epoch or a validation together, where Lightning would reduce them one by one.
+
+    Args:
+        stack: Undoes the change.
+        trainer: The Trainer of the fit.
+        take: Gets them whenever one is needed that has not been reduced.
+        end: Gets them once after the hooks at the end of each epoch and validation, also if there are none.
+    """
+
+    def of_epoch(results: Any) -> list[Any]:
+        return [each for each in results.values() if each.meta.on_epoch and not each.has_reset and _is_synced(each)]
 
     def metrics(usual: Any, on_step: bool) -> Any:
         if not on_step:
-            results = [result for _, result in usual.__self__.valid_items() if result.meta.on_epoch]
-            due = [SyncedValue(result) for result in results if result._computed is None and _is_synced(result)]
-            if due:
-                take(due)
+            results = of_epoch(usual.__self__)
+            if any(result._computed is None for result in results):
+                take(list(map(SyncedValue, results)))
         return usual(on_step)
+
+    def on_epoch_end(usual: Callable[[], None]) -> None:
+        end(list(map(SyncedValue, of_epoch(trainer._results))))
+        usual()
 
     loop = trainer.fit_loop.epoch_loop
     for results in (loop._results, loop.val_loop._results):
         wrap(stack, results, "metrics", metrics)
+    wrap(stack, trainer._logger_connector, "on_epoch_end", on_epoch_end)
 
 
-def after_batch_hooks(stack: ExitStack, trainer: Any, call: Callable[[], None]) -> None:
-    """Let ``call`` run after the last hook of each training batch, before Lightning writes its row."""
+def around_step_row(stack: ExitStack, trainer: Any, call: Callable[[Callable[[], None]], None]) -> None:
+    """Let ``call`` run after the last hook of each training batch. It gets the function with which Lightning writes its row."""
+    wrap(stack, trainer._logger_connector, "update_train_step_metrics", call)
 
-    def write_row(usual: Callable[[], None]) -> None:
-        call()
+
+def replace_metrics(stack: ExitStack, trainer: Any, convert: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+    """Convert the dictionaries behind ``callback_metrics``, ``logged_metrics`` and ``progress_bar_metrics``, also new ones."""
+    connector = trainer._logger_connector
+
+    def replace(convert: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+        for name in _DICTIONARIES.values():
+            setattr(connector, name, convert(getattr(connector, name)))
+
+    def reset(usual: Callable[[], None]) -> None:
         usual()
+        replace(convert)
 
-    wrap(stack, trainer._logger_connector, "update_train_step_metrics", write_row)
+    replace(convert)
+    wrap(stack, connector, "reset_metrics", reset)
+    stack.callback(replace, dict)
 
 
 def publish(trainer: Any, values: list[SyncedValue]) -> None:
     """Replace the copies that Lightning has made of some values of the last training step."""
     names = {name for value in values for name in value.names}
     metrics = trainer.fit_loop.epoch_loop._results.metrics(True)
-    connector = trainer._logger_connector
-    copies = {
-        "callback": connector._callback_metrics,
-        "log": connector._logged_metrics,
-        "pbar": connector._progress_bar_metrics,
-    }
-    for kind, copy in copies.items():
+    for kind, attribute in _DICTIONARIES.items():
+        copy = getattr(trainer._logger_connector, attribute)
         copy.update({name: value for name, value in metrics[kind].items() if name in names})
 
 
-def writes_row(trainer: Any) -> bool:
-    """Return whether Lightning writes a row for the present training batch."""
-    if not (trainer._logger_connector.should_update_logs or trainer.fast_dev_run):
-        return False
-    return not (trainer.lightning_module.automatic_optimization and trainer.fit_loop._should_accumulate())
+def accumulates(trainer: Any) -> bool:
+    """Return whether the present training batch ends without an optimizer step, by ``accumulate_grad_batches``."""
+    return bool(trainer.lightning_module.automatic_optimization and trainer.fit_loop._should_accumulate())
+
+
+def row_is_due(trainer: Any) -> bool:
+    """Return whether the count of steps asks for a row after this batch. Lightning also writes one if ``should_stop`` is set."""
+    period = trainer.log_every_n_steps
+    is_due = period > 0 and (trainer.fit_loop.epoch_loop._batches_that_stepped + 1) % period == 0
+    return bool(is_due or trainer.fast_dev_run) and not accumulates(trainer)
+
+
+def step_row(trainer: Any) -> dict[str, Any]:
+    """Return what Lightning would write after this batch; nothing if it writes no row."""
+    connector = trainer._logger_connector
+    if not connector.should_update_logs or accumulates(trainer):
+        return {}
+    return dict(connector.metrics["log"])
+
+
+def write_row(trainer: Any, row: dict[str, Any], step: int) -> None:
+    """Give the loggers a row of an earlier step."""
+    trainer._logger_connector.log_metrics(row, step)
 
 
 def save_periods(trainer: Any) -> list[int]:
@@ -125,13 +171,38 @@ def clock_question(caller: FrameType) -> tuple[object, float, bool] | None:
     """Recognize the broadcast in which ``Timer`` or ``ModelCheckpoint`` asks whether its time is up.
 
     Returns:
-        The callback, the seconds that it has left, and the answer that means "not yet"; ``None`` for any other caller.
+        The callback, the seconds that it has left, and the answer that means "time is up"; ``None`` for any other caller.
     """
     if caller.f_code is Timer._check_time_remaining.__code__:
         timer = caller.f_locals["self"]
-        return timer, timer.time_remaining(), False
+        return timer, timer.time_remaining(), True
     if caller.f_code is ModelCheckpoint.on_train_batch_end.__code__:
         saver = caller.f_locals["self"]
         passed = time.monotonic() - (saver._last_time_checked or 0.0)
-        return saver, saver._train_time_interval.total_seconds() - passed, True
+        return saver, saver._train_time_interval.total_seconds() - passed, False
     return None
+
+
+def seconds_until_validation(trainer: Any) -> float | None:
+    """Return the time until the next validation on this rank's clock; ``None`` unless ``val_check_interval`` is a time."""
+    interval = getattr(trainer, "_val_check_time_interval", None)
+    if interval is None or not trainer.enable_validation:
+        return None
+    return float(trainer._last_val_time + interval - time.monotonic())
+
+
+def take_validation_clock(stack: ExitStack, trainer: Any) -> Callable[[], None]:
+    """Keep Lightning from asking this rank's clock. Return a function that declares ``val_check_interval`` as passed."""
+    passed_since: float | None = None
+
+    def declare_passed() -> None:
+        nonlocal passed_since
+        passed_since = trainer._last_val_time
+
+    def should_validate(usual: Callable[..., bool], *arguments: Any) -> bool:
+        has_passed = passed_since == trainer._last_val_time
+        with patched(trainer, _val_check_time_interval=0.0 if has_passed else math.inf):
+            return usual(*arguments)
+
+    wrap(stack, trainer.fit_loop.epoch_loop, "_should_check_val_fx", should_validate)
+    return declare_passed

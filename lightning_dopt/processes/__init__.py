@@ -7,7 +7,7 @@ A failure is **secondary** if the failure of another rank has caused it.
 * Start: ``rendezvous`` connects the ranks and tries their ports. ``devices`` and ``speeds`` check their hardware.
 * Failure: ``watch`` finds the rank that failed first, from ``notes`` and the heartbeats of ``contact``. ``failure`` puts that
   rank into the error, and ``hangs`` names it before a timeout. ``survivors`` has collectives that continue without it.
-* Signals: ``stop_signal`` lets all ranks stop after the same step, which ``stop_step`` finds if the next sync is far away.
+* Signals: ``stop_signal`` lets all ranks stop after the same step, which ``stop_step`` finds through the store.
   ``acknowledge`` tells the user at once that the signal has arrived.
 * Under ``dopt host`` and ``dopt join``: ``launcher`` speaks to those commands, and ``save_times`` plans the saves for a restart.
   With fixed ranks, ``hosted_nodes`` makes nodes of the machines, and ``pauses`` finds a common step to save or stop.

@@ -5,30 +5,22 @@ from __future__ import annotations
 import signal
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from lightning_dopt.comm.reminder import say
 from lightning_dopt.lightning import SIGTERMException, _private
 from lightning_dopt.processes.acknowledge import Acknowledgment
-from lightning_dopt.processes.stop_step import StepAgreement, store_of_run
+from lightning_dopt.processes.stop_step import StepAgreement
 from lightning_dopt.processes.watch import Watch
 from lightning_dopt_command.system import signals
 
 PATIENCE = 10.0
-"""Seconds from the signal until a rank stops on its own; schedulers kill after 30 s, and a checkpoint takes time."""
-LATE_BATCHES = 12
-"""Batches that a rank still trains after the signal, however long they take, where ranks need two syncs to agree."""
-_TRIES = 2
-"""The same where all ranks are in each sync. A request may travel with one sync, and be answered before the next."""
+"""Seconds from the signal until a rank that cannot stop the others stops alone; schedulers kill after 30 s."""
 INTERRUPT_PATIENCE = 5.0
 """The same as :data:`PATIENCE`, for Ctrl-C."""
 ANSWER_SECONDS = 10.0
 """Seconds for which a rank waits until the threads of all others have offered a step to stop after."""
-STOP_EARLY = 2.0
-"""Seconds from SIGTERM until ranks synchronize for it between two syncs of the plan."""
-REQUEUE_PATIENCE = 20.0
-"""Seconds from SLURM's warning, usually 60 to 120 s before the end, until ranks synchronize for it between two syncs."""
 ONCE = 60.0
 """Seconds after a save for a requeue during which a late warning of this rank counts as the same one."""
 INTERRUPTED = "\nAll ranks stop after the same step. Ctrl-C again stops at once."
@@ -38,42 +30,24 @@ TERMINATED = "SIGTERM received: training stops within a few steps, and saves fir
 class StopSignal:
     """Handles SIGTERM, Ctrl-C and SLURM's warning of the time limit during ``fit``; signal handlers do not communicate.
 
-    A signal is only noted. Before the next step with a sync of all ranks, they exchange whether one of them has got a signal.
-    After SIGTERM all then raise ``SIGTERMException``, or ``KeyboardInterrupt`` where Ctrl-C was pressed, so that replicas
-    saved by a callback are of the same step; a second Ctrl-C stops a rank at once. After SLURM's warning (``#SBATCH
+    A signal is only noted. The ranks then find a common step through the store, see :class:`StepAgreement`, however far their
+    next sync is. After SIGTERM all raise ``SIGTERMException`` there, or ``KeyboardInterrupt`` where Ctrl-C was pressed, so that
+    replicas saved by a callback are of the same step; a second Ctrl-C stops a rank at once. After SLURM's warning (``#SBATCH
     --signal=SIGUSR1@90``) all save and rank 0 requeues the job, as Lightning does within the signal handler.
 
-    If the next sync takes longer than :data:`STOP_EARLY` or :data:`REQUEUE_PATIENCE`, ranks do this between two local steps.
-    If the plan does not allow that, a rank stops alone :data:`PATIENCE` seconds after the signal, but only after it has tried to
-    agree: a long step or validation must not cost the checkpoint.
-
-    With plans that overlap communication and training, ranks do not wait for this exchange either: it starts before one such
-    step, and its result is used before the next. For these plans and for gossip, see :meth:`agree_through_store`.
+    Ranks without a common step stop alone, :data:`PATIENCE` seconds after their signal. So does a rank that the others can do
+    without, unless rank 0 has a signal too.
 
     Args:
         trainer: The Trainer, before it registers its signal handlers.
-        syncs_next: Whether all ranks synchronize at the next optimizer step; the same on all ranks.
-        exchange: Starts to exchange whether a rank stops, and returns a function that waits for the result. Collective.
-        late: Whether the result is used one sync later.
-        exchange_now: Exchanges at once, between two syncs; ``None`` if ranks could wait for each other there.
+        proceed: Runs before each batch, unless the ranks stop there.
         alone: Whether ranks take steps of their own now. After the warning each saves before its next one, and waits for all.
     """
 
-    def __init__(
-        self,
-        trainer: Any,
-        syncs_next: Callable[[], bool],
-        exchange: Callable[[bool], Callable[[], bool]],
-        late: bool,
-        exchange_now: Callable[[bool], bool] | None = None,
-        alone: Callable[[], bool] = bool,
-    ) -> None:
+    def __init__(self, trainer: Any, proceed: Callable[[], None], alone: Callable[[], bool]) -> None:
         self.trainer = trainer
-        self.syncs_next = syncs_next
-        self.exchange = exchange
-        self.late = late
-        self.exchange_now = None if late else exchange_now
-        self.alone = alone
+        self._proceed = proceed
+        self._alone = alone
         self.saving = False
         """Whether this rank saves for a requeue now."""
         self.agreed = False
@@ -83,10 +57,11 @@ class StopSignal:
         self._signaled_at: float | None = None
         self._warned_at: float | None = None
         self._saved_at = -ONCE
-        self._tries = 0
-        self._pending: Callable[[], bool] | None = None
-        self._is_agreed_step: Callable[[], bool] | None = None
-        self._is_step_to_save: Callable[[], bool] = bool
+        self._stops_all = False
+        """Whether a signal for this rank ends the whole run."""
+        self._step: Callable[[], int] = int
+        self._stop: StepAgreement | None = None
+        self._save: StepAgreement | None = None
 
         self._undo_sigterm = _private.replace_sigterm(trainer, self._on_signal, self.before_batch)
         lines: dict[int, str] = {signal.SIGTERM: TERMINATED}
@@ -101,27 +76,33 @@ class StopSignal:
         self._acknowledgment = Acknowledgment(lines)
         self._requeue, self._undo_requeue = _private.replace_requeue(trainer, self._on_warning)
 
-    def agree_through_store(self, watch: Watch, step: Callable[[], int], store: Any = None) -> None:
-        """Let ranks find a step between two syncs, once a signal or SLURM's warning cannot wait any longer. Collective."""
-        if store is None:
-            store = store_of_run()
-        stop = StepAgreement(store, watch.rank, watch.size, ANSWER_SECONDS, self._is_overdue)
-        save = StepAgreement(store, watch.rank, watch.size, ANSWER_SECONDS, self._is_save_overdue, "requeue")
+    def agree(
+        self, store: Any, watch: Watch, step: Callable[[], int], lost: Callable[[], Collection[int]] | None
+    ) -> None:
+        """Let the ranks stop and save together.
+
+        Args:
+            store: Key-value store of all ranks, with keys of this fit only.
+            watch: Its thread answers the other ranks while this one computes or waits.
+            step: Returns the present step.
+            lost: Returns the ranks that are known to have failed, if the run continues without such ranks.
+        """
+        self._step = step
+        self._stops_all = lost is None or watch.rank == 0
+
+        def wants_to_stop() -> bool:
+            return self._stops_all and self._signaled_at is not None
+
+        stop = self._stop = StepAgreement(store, watch.rank, watch.size, ANSWER_SECONDS, wants_to_stop, lost=lost)
+        save = self._save = StepAgreement(
+            store, watch.rank, watch.size, ANSWER_SECONDS, lambda: self.requeues, "requeue", lost
+        )
 
         def poll() -> None:
             stop.poll()
             save.poll()
 
         watch.poll_signals = poll
-        self._is_agreed_step = lambda: stop.is_due(step())
-        self._is_step_to_save = lambda: save.is_due(step())
-
-    def _is_save_overdue(self) -> bool:
-        warned_at = self._warned_at
-        return warned_at is not None and time.monotonic() - warned_at > REQUEUE_PATIENCE
-
-    def _is_overdue(self) -> bool:
-        return self._signaled_at is not None and time.monotonic() - self._signaled_at > STOP_EARLY
 
     def undo(self) -> None:
         """Restore the signal handlers after ``fit``.
@@ -145,14 +126,12 @@ class StopSignal:
 
     @property
     def noted(self) -> bool:
-        """Whether this rank has got a signal that it has not yet exchanged with the others."""
+        """Whether this rank has got a signal that it has not yet acted on."""
         return self._signaled_at is not None or self.requeues
 
     def requeue(self) -> None:
         """Save, and let SLURM start the job again. Collective."""
         self.saving = True
-        # The store serves one save. Further warnings travel with the syncs.
-        self._is_step_to_save = bool
         try:
             self._requeue()
         finally:
@@ -186,26 +165,21 @@ class StopSignal:
             launcher.kill(signum)  # passes the signal on to the processes that this one has started
 
     def before_batch(self) -> None:
-        """Stop or save if a rank has got a signal and ranks can exchange that now.
+        """Stop or save if the ranks have agreed on this step for that.
 
         Raises:
             SIGTERMException: a rank has got SIGTERM.
             KeyboardInterrupt: the ranks stop, and Ctrl-C was pressed on this one.
             SyncError: another rank does not answer after a signal.
         """
-        if self._warned_at is not None and self.alone():
+        if self.requeues and self._alone():
             self.requeue()
-        saves = self._is_step_to_save()
-        if self._is_agreed_step is not None and self._is_agreed_step():
-            stop = True
-        elif saves:
-            stop = self._save_between_syncs()
-        elif self.syncs_next():
-            stop = self._agree_at_sync()
-        else:
-            stop = self._agree_between_syncs()
-        self.agreed = stop
-        if not (stop or self._gives_up()):
+        if self._save is not None and self._save.is_due(self._step()):
+            self.requeue()
+            self._save.begin_again()
+        self.agreed = self._stop is not None and self._stop.is_due(self._step())
+        if not (self.agreed or self._gives_up()):
+            self._proceed()
             return
         if self._interrupted:
             raise KeyboardInterrupt
@@ -213,41 +187,8 @@ class StopSignal:
         raise SIGTERMException
 
     def _gives_up(self) -> bool:
-        """Whether this rank stops alone, after another try to agree."""
-        if self._signaled_at is None or self._is_agreed_step is not None:
-            return False
-        self._tries += 1
-        if (self.late and self._tries <= LATE_BATCHES) or (self.exchange_now is not None and self._tries <= _TRIES):
+        """Whether this rank stops alone."""
+        is_agreeing = self._stop is not None and self._stop.has_offered
+        if self._signaled_at is None or self._stops_all or is_agreeing:
             return False
         return time.monotonic() - self._signaled_at > (INTERRUPT_PATIENCE if self._interrupted else PATIENCE)
-
-    def _save_between_syncs(self) -> bool:
-        """Save for a requeue, unless the exchange in flight does so. Return whether that exchange stops all ranks."""
-        saved_at = self._saved_at
-        stop = self._end_exchange()
-        if self._saved_at == saved_at:
-            self.requeue()
-        return stop
-
-    def _end_exchange(self) -> bool:
-        pending, self._pending = self._pending, None
-        return pending is not None and pending()
-
-    def _agree_at_sync(self) -> bool:
-        """Exchange before a step with a sync, and return whether all ranks stop."""
-        if self._end_exchange():
-            return True
-        pending = self.exchange(self._signaled_at is not None)
-        if not self.late:
-            return pending()
-        self._pending = pending
-        return False
-
-    def _agree_between_syncs(self) -> bool:
-        """Exchange now if a signal cannot wait for the next sync, and return whether all ranks stop."""
-        if self.exchange_now is None or (self._signaled_at is None and self._warned_at is None):
-            return False
-        stop = self._is_overdue()
-        if not (stop or self._is_save_overdue()):
-            return False
-        return self.exchange_now(stop)

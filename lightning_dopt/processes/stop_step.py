@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import torch.distributed as dist
@@ -33,12 +33,22 @@ class StepAgreement:
         patience: Seconds that a rank waits for the offers of the others.
         wants_to_stop: Whether this rank asks all to stop.
         key: Names this agreement in the store.
+        lost: Returns the ranks that are known to have failed, if the others continue without them. Ranks that do not answer
+            are then left out too.
     """
 
     def __init__(
-        self, store: Any, rank: int, size: int, patience: float, wants_to_stop: Callable[[], bool], key: str = "stop"
+        self,
+        store: Any,
+        rank: int,
+        size: int,
+        patience: float,
+        wants_to_stop: Callable[[], bool],
+        key: str = "stop",
+        lost: Callable[[], Collection[int]] | None = None,
     ) -> None:
         self._key = key
+        self._lost = lost
         self._store = store
         self._rank = rank
         self._size = size
@@ -47,20 +57,29 @@ class StepAgreement:
         self._lock = threading.Lock()
         self._passed = -1
         """The last step after which this rank has asked whether to stop."""
-        self._offered = False
+        self.has_offered = False
         self._agreed: int | None = None
+
+    def begin_again(self) -> None:
+        """Prepare a further agreement. All ranks call this after the step that they have agreed on."""
+        with self._lock:
+            self._key = f"{self._key}+"
+            self.has_offered = False
+            self._agreed = None
 
     def poll(self) -> None:
         """Make this rank's offer once any rank has got the signal."""
-        if not self._offered and (self._wants_to_stop() or self._store.check([self._key])):
-            self._offer()
+        key = self._key
+        if not self.has_offered and (self._wants_to_stop() or self._store.check([key])):
+            self._offer(key)
 
-    def _offer(self) -> None:
+    def _offer(self, key: str) -> None:
         with self._lock:
-            if not self._offered:
-                self._offered = True
-                self._store.set(f"{self._key}/{self._rank}", str(self._passed + 1))
-                self._store.set(self._key, "")
+            # The thread may have seen the request of an agreement that has ended since.
+            if not self.has_offered and key == self._key:
+                self.has_offered = True
+                self._store.set(f"{key}/{self._rank}", str(self._passed + 1))
+                self._store.set(key, "")
 
     def is_due(self, steps: int) -> bool:
         """Return whether all ranks stop now, after this number of steps. Call it at least once between any two steps.
@@ -69,11 +88,11 @@ class StepAgreement:
             SyncError: a rank makes no offer.
         """
         if self._wants_to_stop():
-            self._offer()
+            self._offer(self._key)
         # Without the lock, the thread could offer the very step that this rank is passing.
         with self._lock:
             # Ranks stop only in the first call after a step.
-            if not self._offered or steps == self._passed:
+            if not self.has_offered or steps == self._passed:
                 self._passed = steps
                 return False
         if self._agreed is None:
@@ -82,12 +101,20 @@ class StepAgreement:
         return steps >= self._agreed
 
     def _largest_offer(self) -> int:
-        keys = [f"{self._key}/{rank}" for rank in range(self._size)]
+        lost = () if self._lost is None else self._lost()
+        keys = [f"{self._key}/{rank}" for rank in range(self._size) if rank not in lost]
         began = time.monotonic()
         while not self._store.check(keys):  # a blocking read would keep other threads from the store
-            if limits.idle_since(began) > self._patience:
+            if limits.idle_since(began) <= self._patience:
+                time.sleep(0.05)
+            elif self._lost is not None:
+                keys = [key for key in keys if self._store.check([key])]
+            else:
                 raise SyncError(
                     f"rank {self._rank} stops after SIGTERM or for a checkpoint, but other ranks do not answer; nothing is saved"
                 )
-            time.sleep(0.05)
-        return max(int(self._store.get(key)) for key in keys)
+        largest = max(int(self._store.get(key)) for key in keys)
+        if self._lost is None:
+            return largest
+        # Ranks may have missed different offers, so the first result counts for all.
+        return int(self._store.compare_set(f"{self._key}/step", "", str(largest)))

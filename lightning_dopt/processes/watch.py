@@ -372,7 +372,7 @@ class Watch:
         if ended:
             ranks = ", ".join(map(str, ended))
             last = min(ended.values())
-            cause = f"had no more batches after {last} steps, or left the next step out"
+            cause = f"had no more batches after {last} steps, or left the next step out, or set should_stop alone"
             line = f"rank {self.rank} waits in step {now}, but rank(s) {ranks} {cause}"
             line = f"OutOfStepError: {line}; give all ranks the same number of batches, or use {rendezvous.own_pace()}"
             self._notes.write("failed", f"{now}|{line}")

@@ -48,7 +48,7 @@ from tests.support.clock import real_time, until, virtual_time
 from tests.support.failing_ranks import SOON, fit, only_line, run
 from tests.support.forked import Forked
 from tests.support.ports import free_port
-from tests.support.trainer_tools import Regressor, regression, trainer
+from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
 from tests.support.versions import AFTER_SIGTERM
 
 # ---------------------------------------------------------------------- a rank that fails
@@ -201,7 +201,8 @@ def test_sigterm_stops_all_at_the_same_step(tmp_path: Path, late: bool) -> None:
         ended = processes.join(SOON)
     assert [e.code for e in ended.values()] == [AFTER_SIGTERM, 0]
     steps = {torch.load(p, weights_only=False)["global_step"] for p in tmp_path.rglob("*") if p.is_file()}
-    assert steps == {11} if not late else steps in ({8}, {11}, {12})  # one meeting later than rank 0 got the signal
+    assert len(steps) == 1
+    assert steps <= set(range(8, 13))  # with overlap, rank 0 may be a round ahead
 
 
 @pytest.mark.slow
@@ -219,7 +220,7 @@ def test_ctrl_c_stops_all_at_the_same_step(tmp_path: Path) -> None:
     assert "Ctrl-C again stops at once" in ended[0].text
     saved = {p: torch.load(p, weights_only=False)["global_step"] for p in tmp_path.rglob("*") if p.is_file()}
     assert len(saved) == 3
-    assert set(saved.values()) == {11}
+    assert set(saved.values()) == {8}
 
 
 @pytest.mark.slow
@@ -256,11 +257,43 @@ def test_sigterm_to_the_only_rank(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_sigterm_does_not_wait_long_for_the_next_sync(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stop_signal, "PATIENCE", 0.0)
-    ended = run(fit(Troubled(terminate, 1, 5), plans.local_sgd(1000), 2), 2)
-    assert ended[1].code == AFTER_SIGTERM
-    only_line(ended[0], r"rank 0, .* from rank 1, which failed at step \d+ with SIGTERMException .*")
+@pytest.mark.parametrize(
+    ("plan", "signaled", "options"),
+    [
+        pytest.param(plans.diloco(1000), 1, {}, marks=pytest.mark.smoke),
+        (plans.lo_fi(), 2, {}),
+        pytest.param(plans.gossip(Ring()), 0, {"on_lost_peer": "continue"}, marks=pytest.mark.smoke),
+        (plans.diloco(4), 1, {"leave_out": 1}),
+    ],
+)
+def test_sigterm_to_one_rank_saves_without_a_sync(plan: Plan, signaled: int, options: dict, tmp_path: Path) -> None:
+    def job(rank: int) -> int:
+        saver = ModelCheckpoint(tmp_path, save_last=True, save_top_k=0, save_on_train_epoch_end=False)
+        made = trainer(ReplicaStrategy(plan, **options), 3, max_epochs=-1, limit_val_batches=0, callbacks=[saver])
+        with pytest.raises(SIGTERMException):
+            made.fit(Troubled(terminate, signaled, 5), regression(192))
+        return made.global_step
+
+    (step,) = set(on_ranks(job, 3))
+    saved = [torch.load(file)["global_step"] for file in tmp_path.rglob("*") if file.is_file()]
+    assert saved == [step] * 4
+
+
+@pytest.mark.slow
+def test_a_run_that_continues_without_ranks_lets_one_leave_and_then_stops_without_it(tmp_path: Path) -> None:
+    class Signals(Regressor):
+        def on_train_batch_start(self, *_: Any) -> None:
+            if self.global_step == {0: 40, 2: 5}.get(self.global_rank):
+                terminate()
+
+    def job(rank: int) -> None:
+        stop_signal.PATIENCE = 0.0
+        saver = ModelCheckpoint(tmp_path, save_last=True, save_top_k=0, save_on_train_epoch_end=False)
+        strategy = ReplicaStrategy(plans.gossip(Ring()), on_lost_peer="continue")
+        trainer(strategy, 3, max_epochs=-1, limit_val_batches=0, callbacks=[saver]).fit(Signals(), regression(192))
+
+    assert not any(ended.errors for ended in run(job, 3).values())
+    assert torch.load(tmp_path / "last.ckpt")["global_step"] > 40
 
 
 # ---------------------------------------------------------------------- start-up

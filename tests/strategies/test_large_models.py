@@ -181,8 +181,8 @@ def test_sigterm_in_a_long_round_saves_a_checkpoint_that_resumes_exactly(tmp_pat
     offered = threading.Event()
     offer = StepAgreement._offer
 
-    def offer_and_tell(agreement):
-        offer(agreement)
+    def offer_and_tell(agreement, key):
+        offer(agreement, key)
         offered.set()
 
     monkeypatch.setattr(StepAgreement, "_offer", offer_and_tell)
@@ -203,8 +203,7 @@ def test_sigterm_in_a_long_round_saves_a_checkpoint_that_resumes_exactly(tmp_pat
         return flat(module)
 
     def job(rank):
-        stop_signal.STOP_EARLY = 0.0
-        stop_signal.PATIENCE = stop_signal.ANSWER_SECONDS = 60.0
+        stop_signal.ANSWER_SECONDS = 60.0
         with pytest.raises(SIGTERMException):
             fit([Signal(), ModelCheckpoint(tmp_path, save_last=True)])
         torch.distributed.barrier()

@@ -1,17 +1,22 @@
-"""Values with ``sync_dist=True`` are DDP's wherever they are written or monitored, and equal on all ranks elsewhere."""
+"""Values with ``sync_dist=True`` are DDP's wherever they are written or read, and no rank reduces them alone."""
 
+import copy
 import csv
+import io
 import re
+import warnings
 from datetime import timedelta
 
 import pytest
+import torch
 import torch.distributed as dist
-from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 
 import lightning_dopt as dopt
-from lightning_dopt.strategies.replica import time_limits
+from lightning_dopt.strategies.base import time_limits
+from lightning_dopt.strategies.replica import logged_values
+from lightning_dopt.strategies.replica.metric_reads import MetricReads
 from tests.support.clock import virtual_time
 from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
 
@@ -19,8 +24,9 @@ from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
 class Logs(Regressor):
     """Its values depend on the rank and the batch, but not on the weights."""
 
-    def __init__(self):
+    def __init__(self, reads_batches):
         super().__init__()
+        self.reads_batches = reads_batches
         self.batches = 0
         self.seen = {"batch": [], "validation": [], "epoch": []}
 
@@ -44,7 +50,8 @@ class Logs(Regressor):
 
     def on_train_batch_end(self, *_):
         self.log("late", self.number, sync_dist=True)
-        self.look("batch")
+        if self.reads_batches:
+            self.look("batch")
 
     def on_validation_end(self):
         self.look("validation")
@@ -56,18 +63,14 @@ class Logs(Regressor):
         self.seen[where].append(of_module(self.trainer.callback_metrics))
 
 
-class Watches(Callback):
-    monitor = "watched"
-
-
 def of_module(row):
     return {name: float(value) for name, value in row.items() if value != "" and not re.match("comm|consensus", name)}
 
 
-def run(strategy, folder, options):
-    module = Logs()
+def run(strategy, folder, options, reads_batches=False):
+    module = Logs(reads_batches)
     saver = ModelCheckpoint(folder, "{step}-{mean}", every_n_train_steps=6, save_top_k=-1)
-    options = {"logger": CSVLogger(folder, "", ""), "callbacks": [saver, Watches()], "log_every_n_steps": 5} | options
+    options = {"logger": CSVLogger(folder, "", ""), "callbacks": [saver], "log_every_n_steps": 5} | options
     made = trainer(strategy, max_epochs=2, val_check_interval=7, **options)
     made.fit(module, regression(104), [regression(16), regression(8)])
     dist.barrier()
@@ -83,34 +86,216 @@ def run(strategy, folder, options):
 @pytest.mark.parametrize(
     "options", [pytest.param({}, marks=pytest.mark.smoke), {"accumulate_grad_batches": 2}, {"max_steps": 17}]
 )
-def test_all_that_is_written_or_monitored_is_exact(options, tmp_path):
+@pytest.mark.parametrize("reads_batches", [False, True])
+def test_all_that_is_written_or_read_is_exact(options, reads_batches, tmp_path):
     def job(_):
         strategies = ["ddp", "slow_link", dopt.SlowLinkStrategy(sync_dist="always")]
-        return [run(strategy, tmp_path / str(k), options) for k, strategy in enumerate(strategies)]
+        return [run(strategy, tmp_path / str(k), options, reads_batches) for k, strategy in enumerate(strategies)]
 
     (control, deferred, always), (_, of_other_rank, _) = on_ranks(job, timeout=200)
     assert always == control
-    assert deferred == of_other_rank
-    steps, exact_steps = deferred.pop("batch"), control.pop("batch")
     assert deferred == control
-    assert [step["watched"] for step in steps] == [step["watched"] for step in exact_steps]
-    assert [step.keys() for step in steps] == [step.keys() for step in exact_steps]
-    assert steps[2]["mean"] == exact_steps[0]["mean"] != exact_steps[2]["mean"]
+    assert deferred == of_other_rank
+
+
+class Counts(Regressor):
+    """Logs numbers with the mean ``2 * step``, and runs a function after each batch."""
+
+    def __init__(self, after_batch=lambda module: None, logs=lambda module: ("a", "b")):
+        super().__init__()
+        self.after_batch = after_batch
+        self.logs = logs
+        self.seen = {}
+
+    def training_step(self, batch, index):
+        for name in self.logs(self):
+            self.log(name, float((self.global_step + 1) * (2 * self.global_rank + 1)), sync_dist=True, prog_bar=True)
+        return self.loss(batch)
+
+    def on_train_batch_end(self, *_):
+        self.after_batch(self)
+
+
+def fit(module, strategy=None, **options):
+    """Return the Trainer, the steps in which the logged values were exchanged, and the warnings about them."""
+    exchange, steps = logged_values.LoggedValues._exchange, set()
+
+    def counted(self, *arguments):
+        steps.add(self._trainer.fit_loop.total_batch_idx + 1)
+        return exchange(self, *arguments)
+
+    made = trainer(strategy or dopt.DiLoCoStrategy(4), **{"max_steps": 40, "limit_val_batches": 0} | options)
+    with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(record=True) as said:
+        warnings.simplefilter("always")
+        patch.setattr(logged_values.LoggedValues, "_exchange", counted)
+        made.fit(module, regression(320))
+    return made, sorted(steps), [each for each in said if re.search("sync_dist|collective", str(each.message))]
+
+
+def rows_in(folder, name):
+    dist.barrier()
+    rows = csv.DictReader((folder / "metrics.csv").read_text().splitlines())
+    return {int(row["step"]) + 1: float(row[name]) for row in rows if row.get(name)}
+
+
+FIRST = list(range(1, logged_values.FIRST_BATCHES + 1))
 
 
 @pytest.mark.slow
-def test_names_may_depend_on_the_batch_of_a_rank():
-    class Tasks(Regressor):
-        def training_step(self, batch, index):
-            self.log(f"task{index * self.global_rank % 3}", 1.0, sync_dist=True)
-            return self.loss(batch)
+@pytest.mark.smoke
+def test_only_what_is_read_costs_a_wait():
+    def read_from(first, rank):
+        def read(module):
+            if module.global_rank == rank and module.global_step >= first:
+                module.seen[module.global_step] = float(module.trainer.callback_metrics["a"])
+
+        return read
+
+    def job(rank):
+        options = {"log_every_n_steps": 20, "enable_progress_bar": True}
+        assert fit(Counts(logs=lambda _: ()), **options)[1:] == ([1, 40], [])
+        assert fit(Counts(), **options)[1:] == ([*FIRST, 20, 40], [])
+
+        early = Counts(read_from(logged_values.FIRST_BATCHES, rank=1))
+        assert fit(early, **options)[1:] == (list(range(1, 41)), [])
+        assert all(value == 2 * step for step, value in early.seen.items())
+
+        late = Counts(read_from(22, rank=1))
+        _, steps, said = fit(late, **options)
+        assert steps == [*FIRST, 20, *range(23, 41)]
+        assert all(value == 2 * step for step, value in late.seen.items() if step > 23)
+        lines = [(each.filename, "'a'" in str(each.message), "'b'" in str(each.message)) for each in said]
+        assert lines == ([(__file__, True, False)] if rank == 0 else [])
+        return len(early.seen), len(late.seen)
+
+    assert on_ranks(job) == [(0, 0), (31, 19)]
+
+
+READS = {
+    "index": lambda metrics: metrics["a"],
+    "get": lambda metrics: metrics.get("a"),
+    "pop": lambda metrics: metrics.pop("a"),
+    "items": lambda metrics: list(metrics.items()),
+    "values": lambda metrics: list(metrics.values()),
+    "dict": dict,
+    "unpacked": lambda metrics: {**metrics},
+    "update": lambda metrics: {}.update(metrics),
+    "union": lambda metrics: [metrics | {}],
+    "right union": lambda metrics: [{} | metrics],
+    "copy": lambda metrics: metrics.copy(),
+    "deepcopy": copy.deepcopy,
+    "text": lambda metrics: f"{metrics}",
+}
+
+
+@pytest.mark.parametrize("way", READS)
+def test_each_way_to_read_is_noticed(way):
+    reads = MetricReads()
+    reads.waiting["a"] = True
+    metrics = reads.watched({"a": 1.0})
+    assert ("a" in metrics, list(metrics), metrics.get("b")) == (True, ["a"], None)
+    assert not reads.has_news
+    READS[way](metrics)
+    assert [(name, was_old) for name, was_old, _ in reads.take()] == [("a", True)]
+
+
+def test_metrics_in_a_checkpoint_load_with_weights_only():
+    torch.save({"metrics": MetricReads().watched({"a": 1.0})}, file := io.BytesIO())
+    assert torch.load(io.BytesIO(file.getvalue()), weights_only=True) == {"metrics": {"a": 1.0}}
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_names_may_depend_on_the_rank_and_the_batch(tmp_path):
+    def read_all(module):
+        module.seen[module.global_step] = of_module(module.trainer.callback_metrics)
+
+    ways = {
+        "one rank": (lambda module: "a" * (module.global_rank == 0), {20: 20, 40: 40}),
+        "other orders": (lambda module: "ab" if module.global_rank else "ba", {20: 40, 40: 80}),
+        "other numbers": (lambda module: "abc"[: 1 + module.global_step * module.global_rank % 3], {20: 40, 40: 80}),
+        "late": (lambda module: "a" * (module.global_step >= 13), {20: 40, 40: 80}),
+        "only in rows": (lambda module: "a" * (module.global_step % 20 == 19), {20: 40, 40: 80}),
+    }
 
     def job(_):
-        made = trainer("gossip", max_epochs=2, log_every_n_steps=3, limit_val_batches=0)
-        made.fit(Tasks(), regression())
-        return set(of_module(made.callback_metrics).values())
+        for name, (logs, rows) in ways.items():
+            for k, after_batch in enumerate((lambda _: None, read_all)):
+                logger = CSVLogger(tmp_path / f"{name}{k}", "", "")
+                fit(Counts(after_batch, logs), logger=logger, log_every_n_steps=20)
+                assert rows_in(tmp_path / f"{name}{k}", "a") == rows, name
 
-    assert on_ranks(job) == [{1.0}, {1.0}]
+    on_ranks(job, timeout=200)
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+@pytest.mark.parametrize("strategy", ["slow_link", "adaptive_ddp"])
+def test_the_values_of_epochs_are_matched_by_name(strategy):
+    class PerClass(Regressor):
+        def training_step(self, batch, index):
+            if self.global_rank == 1:
+                self.log("rare", 3.0, sync_dist=True, on_step=False, on_epoch=True)
+            return self.loss(batch)
+
+        def validation_step(self, batch, index):
+            scores = [{"cat": 1.0, "dog": 5.0}, {"dog": 7.0, "cow": 9.0, "cat": 3.0}][self.global_rank]
+            self.log_dict(scores, sync_dist=True)
+
+    def job(_):
+        made = trainer(strategy, max_epochs=2)
+        made.fit(PerClass(), regression(), regression(16))
+        return of_module(made.callback_metrics)
+
+    assert on_ranks(job) == [{"cat": 2, "dog": 6}, {"cat": 2, "dog": 6, "cow": 9, "rare": 3}]
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_one_rank_may_ask_to_stop_and_no_row_has_an_old_value(tmp_path):
+    class Stops(Counts):
+        def on_train_epoch_end(self):
+            self.trainer.should_stop = self.trainer.strategy.broadcast(self.trainer.should_stop)
+
+    def stop(module):
+        module.trainer.should_stop = module.global_step >= 13 and module.global_rank in ranks
+
+    def job(_):
+        logger = CSVLogger(tmp_path / str(len(ranks)), "", "")
+        made, _, said = fit(Stops(stop), logger=logger, log_every_n_steps=15, max_steps=99, min_epochs=2 - len(ranks))
+        return made.global_step, rows_in(tmp_path / str(len(ranks)), "a"), len(said)
+
+    ranks = [0]
+    assert on_ranks(job) == [(40, {15: 30, 30: 60, 40: 80}, 0)] * 2
+    ranks = [0, 1]
+    assert on_ranks(job) == [(13, {13: 26}, 0)] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "strategy", [pytest.param("slow_link", marks=pytest.mark.smoke), "compressed_ddp", "async_gossip"]
+)
+def test_the_clock_of_rank_0_decides_when_to_validate(strategy):
+    if not hasattr(trainer("auto", 1), "_val_check_time_interval"):
+        pytest.skip("since Lightning 2.5.6")
+
+    class Timed(Regressor):
+        def on_train_batch_start(self, *_):
+            self.trainer._last_val_time -= 1000 * (1 + 2 * self.global_rank)  # the clocks differ
+
+        def on_validation_start(self):
+            self.validated.append(self.global_step)
+
+    def job(_):
+        module = Timed()
+        module.validated = []
+        with virtual_time(time_limits) as clock:
+            module.on_train_batch_end = lambda *_: clock.sleep(1000)
+            made = trainer(strategy, max_steps=20, val_check_interval=timedelta(seconds=6500))
+            made.fit(module, regression(96), regression(8))
+        return module.validated
+
+    assert on_ranks(job) == [[7, 14]] * 2
 
 
 def test_a_time_limit_is_met_at_its_batch_with_few_questions():

@@ -26,7 +26,6 @@ from lightning_dopt import (
     PipelineStrategy,
     SlowLinkStrategy,
 )
-from lightning_dopt.processes import stop_signal
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 
 STRATEGIES: dict[str, Any] = {
@@ -66,7 +65,6 @@ def test_a_preempted_run_is_resumed_exactly(name: str, tmp_path: Path) -> None:
         signal = signal.SIGTERM
 
     def job(rank: int) -> tuple[Tensor, Tensor]:
-        stop_signal.STOP_EARLY = 0.1
         ends = []
         for callbacks, ckpt in (
             ((), None),
@@ -134,7 +132,6 @@ def scontrol(tmp_path: Path) -> Path:
 def test_the_job_is_saved_and_requeued(name: str, scontrol: Path, tmp_path: Path) -> None:
     def job(rank: int) -> tuple[Tensor, Tensor, Tensor]:
         as_slurm_starts(rank, scontrol)
-        stop_signal.REQUEUE_PATIENCE = 0.1
         ends = []
         for callbacks, ckpt in (((), None), ((Warned(),), None), ((), "hpc")):
             module = Regressor(optimizer=adam)

@@ -8,12 +8,13 @@ import pytest
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 
 import lightning_dopt as dopt
+from lightning_dopt.strategies.replica.logged_values import FIRST_BATCHES
 from tests.support.round_trips import RoundTrips
 from tests.support.trainer_tools import Regressor, adam, on_ranks, regression, trainer
 
 pytestmark = pytest.mark.slow
 STEPS, LOGGED = 40, 25
-ORDINARY = range(8, STEPS)
+ORDINARY = range(FIRST_BATCHES + 1, STEPS)
 
 
 class Library(Regressor):
@@ -86,7 +87,7 @@ def test_the_steps_of_a_plain_loop_do_not_either(devices):
 
 
 @pytest.mark.smoke
-def test_a_validation_and_its_checkpoint_take_twelve_collectives(tmp_path):
+def test_a_validation_and_its_checkpoint_take_fifteen_collectives(tmp_path):
     class Improves(Regressor):
         def validation_step(self, batch, index):
             self.log_dict({f"score{k}": -float(self.current_epoch) for k in range(5)}, sync_dist=True)
@@ -97,8 +98,8 @@ def test_a_validation_and_its_checkpoint_take_twelve_collectives(tmp_path):
         module = Improves()
         trips.watch(module.net)
         saver = ModelCheckpoint(tmp_path, monitor="score0")
-        trainer("gossip", 1, num_nodes=2, max_epochs=3, callbacks=[saver]).fit(module, regression(), regression(8))
-        return blocking(trips)[8]
+        trainer("gossip", 1, num_nodes=2, max_epochs=4, callbacks=[saver]).fit(module, regression(), regression(8))
+        return blocking(trips)[12]
 
     # Between two ranks, each collective is one operation.
-    assert on_ranks(job) == [12, 12]
+    assert on_ranks(job) == [15, 15]

@@ -41,7 +41,7 @@ if given.get("impatient"):
     # Only a signal makes the run save, and any step takes longer than a rank's patience after Ctrl-C.
     pauses.SHORTEST = save_times.USUAL = 1e6
     save_times.SaveTimes.is_due = False
-    stop_signal.INTERRUPT_PATIENCE = stop_signal.STOP_EARLY = 0.0
+    stop_signal.INTERRUPT_PATIENCE = 0.0
 
 
 def network():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
+from collections.abc import Collection
 from typing import Any, Literal, TypeVar, cast
 
 from torch import Tensor
@@ -17,7 +18,6 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import DDPStrategy
 from lightning_dopt.processes.survivors import Survivors, warn_of_launcher
 from lightning_dopt.strategies.base import ray_train
-from lightning_dopt.strategies.base.flags import PendingStop
 from lightning_dopt.strategies.base.strategy import BaseStrategy
 from lightning_dopt_command import system
 
@@ -60,6 +60,10 @@ class Collectives(BaseStrategy, DDPStrategy):
     def tolerant(self) -> bool:
         """Whether the run continues without lost ranks, so that Lightning's own communication must, too."""
         return self.on_lost_peer == "continue"
+
+    @override
+    def _lost_ranks(self) -> Collection[int]:
+        return () if self.world is None else self.world.lost
 
     @property
     def _survivors(self) -> Survivors | None:
@@ -186,8 +190,3 @@ class Collectives(BaseStrategy, DDPStrategy):
                 raise RefusalError("all_gather(sync_grads=True): no gradients with on_lost_peer='continue'; use False")
             return self._survivors.all_gather(tensor)
         return super().all_gather(tensor, group, sync_grads)
-
-    def _broadcast_stop(self, stop: bool) -> PendingStop:
-        """Like :meth:`_reduce_stop` for ranks that take different steps: rank 0 decides, and waits for no other rank."""
-        assert self._signal is not None
-        return self._flags.broadcast_stop(stop, self._signal, self._survivors)

@@ -1,4 +1,4 @@
-"""The few numbers that ranks exchange between two steps, so that all stop, save or restart their plan at the same step."""
+"""The few numbers that ranks exchange between two steps, so that all restart their plan or follow a change at the same step."""
 
 from __future__ import annotations
 
@@ -15,12 +15,10 @@ from torch import Tensor
 from lightning_dopt.comm import direct, groups, outside
 from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.ledger import Ledger
-from lightning_dopt.processes.stop_signal import StopSignal
-from lightning_dopt.processes.survivors import Survivors
 from lightning_dopt.strategies.base.written import WrittenWeights
 
-PendingStop = Callable[[], bool]
-"""Waits for an exchange, acts on its result, and returns whether all ranks stop."""
+Pending = Callable[[], None]
+"""Waits for an exchange, and acts on its result."""
 PendingFlags = Callable[[], list[tuple[int, ...]]]
 """Waits for an exchange, and returns for each flag its values on all ranks."""
 
@@ -52,46 +50,28 @@ class FlagExchange:
         self._rank = rank
         self._name_failed_rank = name_failed_rank
 
-    def reduce_stop(self, stop: bool, signal: StopSignal, writes: WrittenWeights | None) -> PendingStop:
-        """Start to exchange whether any rank stops, was warned of SLURM's time limit, or has found written weights."""
-        pending = self.gather([stop, signal.requeues], writes)
+    def share_writes(self, writes: WrittenWeights) -> Pending:
+        """Start to exchange whether any rank has found written weights, in which case all restart their plan."""
+        pending = self.gather([], writes)
 
-        def wait() -> bool:
-            flags = [max(values) for values in pending()]
-            if writes is not None:
-                *flags, any_written = flags
-                if any_written:
-                    writes.restart()
-            return _act_on(flags, signal)
+        def wait() -> None:
+            (written,) = pending()
+            if any(written):
+                writes.restart()
 
         return wait
 
-    def broadcast_stop(self, stop: bool, signal: StopSignal, survivors: Survivors | None) -> PendingStop:
-        """Start to send the decision of rank 0, for ranks that take different steps or may be lost."""
-        flags = [int(stop), int(signal.requeues)]
-        if survivors is not None:
-            decided = survivors.broadcast(flags, 0)
-            return lambda: _act_on(decided, signal)
-        values = upload(flags, torch.int64, self._rank.root_device)
-        with self._name_failed_rank(_WHERE):
-            work = dist.broadcast(values, 0, async_op=True)
-        outside.count_broadcast(values.nbytes, 0)
-        return lambda: _act_on(self._wait(work, values), signal)
-
-    def gather(self, flags: list[int], writes: WrittenWeights | None, holds_step: bool = True) -> PendingFlags:
+    def gather(self, flags: list[int], writes: WrittenWeights, holds_step: bool = True) -> PendingFlags:
         """Start to gather the flags of all ranks.
 
         Args:
             flags: Those of this rank.
-            writes: If given, one more flag at the end says that weights were written.
+            writes: One more flag at the end says that weights were written.
             holds_step: Whether a step waits for them, and not a validation or the end of an epoch.
         """
-        if writes is None:
-            values = upload(flags, torch.int64, self._rank.root_device)
-        else:
-            values = upload([*flags, 0], torch.int64, self._rank.root_device)
-            # This flag may be a tensor on the device. Putting it into the list would wait for the device.
-            values[-1] = writes.written
+        values = upload([*flags, 0], torch.int64, self._rank.root_device)
+        # This flag may be a tensor on the device. Putting it into the list would wait for the device.
+        values[-1] = writes.written
         size = dist.get_world_size()
         rows = values.new_zeros(size, len(values))
         with self._name_failed_rank(_WHERE):
@@ -117,9 +97,30 @@ class FlagExchange:
         return values.tolist()
 
 
-def _act_on(flags: list[int], signal: StopSignal) -> bool:
-    """Save for a requeue if the flags ask for that, and return whether to stop."""
-    stops, requeues = flags
-    if requeues:
-        signal.requeue()
-    return bool(stops)
+class AtSyncs:
+    """Exchanges flags before each step in which all ranks synchronize anyway.
+
+    Args:
+        is_due: Whether the next step is such a one; the same on all ranks.
+        start: Starts the exchange. Collective.
+        late: Whether its result is used only before the next such step, so that no step waits for it.
+    """
+
+    def __init__(self, is_due: Callable[[], bool], start: Callable[[], Pending], late: bool = False) -> None:
+        self._is_due = is_due
+        self._start = start
+        self.late = late
+        self._pending: Pending | None = None
+
+    def before_batch(self) -> None:
+        """End the last exchange and start the next, if one is due. Collective."""
+        if not self._is_due():
+            return
+        earlier, self._pending = self._pending, None
+        if earlier is not None:
+            earlier()
+        pending = self._start()
+        if self.late:
+            self._pending = pending
+        else:
+            pending()

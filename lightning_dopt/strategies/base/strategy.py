@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from abc import abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from functools import partial, update_wrapper
@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from typing_extensions import Self, override
 
 from lightning_dopt._utils.checks import check_duration, check_flag
-from lightning_dopt._utils.patch import patched
+from lightning_dopt._utils.patch import ignore, patched
 from lightning_dopt.checkpoints.rank_files import RankFiles
 from lightning_dopt.comm import direct, groups, hosting, outside, plain, single
 from lightning_dopt.comm.contributors import default_store
@@ -27,16 +27,18 @@ from lightning_dopt.lightning import (
     TrainerFn,
     TrainerStatus,
     _private,
+    _private_logging,
     rank_zero_info,
 )
 from lightning_dopt.processes import devices, failure, rendezvous
 from lightning_dopt.processes.hangs import Hangs
 from lightning_dopt.processes.stop_signal import StopSignal
+from lightning_dopt.processes.stop_step import store_of_run
 from lightning_dopt.processes.watch import Watch
 from lightning_dopt.strategies.base import _private_ddp, ddp_options
 from lightning_dopt.strategies.base.checks import refuse_unequal_loaders
 from lightning_dopt.strategies.base.driver import PlanDriver
-from lightning_dopt.strategies.base.flags import FlagExchange, PendingStop
+from lightning_dopt.strategies.base.flags import AtSyncs, FlagExchange
 from lightning_dopt.strategies.base.gain import Gain
 from lightning_dopt.strategies.base.log_rows import LogRows
 from lightning_dopt.strategies.base.machines import Machines
@@ -47,6 +49,7 @@ from lightning_dopt.strategies.base.options import (
     without_options_of_ddp,
 )
 from lightning_dopt.strategies.base.pickling import unused_state
+from lightning_dopt.strategies.base.time_limits import ValidationClock
 from lightning_dopt.strategies.base.weight_copies import State
 from lightning_dopt.strategies.base.written import WrittenWeights
 
@@ -58,7 +61,7 @@ class BaseStrategy(RankFiles):
 
     Ranks watch each other during a fit, so that a collective that fails raises a :class:`SyncError` with the missing rank in one
     line. A derived class lays the model out in ``setup``. For a fit it then calls :meth:`_new_ledger`, sets :attr:`driver` if a
-    plan runs between replicas, and sets ``_signal``, usually with :meth:`_reduce_stop`.
+    plan runs between replicas, and calls :meth:`_handle_signals`.
 
     Args:
         timeout: How long a rank waits for others before it raises an error; a number means seconds.
@@ -96,6 +99,7 @@ class BaseStrategy(RankFiles):
     _watch: Watch | None = None
     _signal: StopSignal | None = None
     _gain: Gain | None = None
+    _validation_clock: ValidationClock | None = None
     _of_lightning: Sequence[str] = ()
     _unused: dict[str, Any] | None = None
     """All other attributes, as they were before the first run."""
@@ -269,6 +273,9 @@ class BaseStrategy(RankFiles):
         self._close_log_rows()  # a tuner starts training several times in one fit
         if self.log_metrics:
             self.log_rows = LogRows(self._trainer)
+        validates_by_time = _private_logging.seconds_until_validation(self._trainer) is not None
+        if validates_by_time and self.world_size > 1 and self._validation_clock is None:
+            self._validation_clock = ValidationClock(self._trainer)
         self._check_requests_to_ddp()
         self._start_training()
         self._warn_at_start()
@@ -366,10 +373,38 @@ class BaseStrategy(RankFiles):
 
     # ------------------------------------------------------------------ agreement to stop
 
-    def _reduce_stop(self, stop: bool) -> PendingStop:
-        """Start to exchange whether any rank stops, was warned of the time limit, or has found written weights. Collective."""
-        assert self._signal is not None
-        return self._flags.reduce_stop(stop, self._signal, self._watched_writes)
+    def _handle_signals(self, before_batch: Callable[[], None] = ignore, store: Any = None) -> None:
+        """Install the signal handlers of a fit. Collective.
+
+        Args:
+            before_batch: Runs before each batch, unless the ranks stop there.
+            store: The result of :func:`store_of_run`, if the strategy has one already.
+        """
+        self._signal = StopSignal(self._trainer, before_batch, self._trains_alone)
+        if self.world_size == 1 or self.steps_alone:
+            return
+        assert self._watch is not None
+        if store is None:
+            with self._name_failed_rank("comparison of options"):
+                store = store_of_run()
+        self._signal.agree(store, self._watch, lambda: self._step, self._lost_ranks if self.tolerant else None)
+
+    def _trains_alone(self) -> bool:
+        """Whether ranks take steps of their own now, so that they cannot synchronize before the next one."""
+        return False
+
+    def _lost_ranks(self) -> Collection[int]:
+        """Return the ranks without which this one continues."""
+        return ()
+
+    def _sharing_writes(self, is_due: Callable[[], bool], late: bool) -> Callable[[], None]:
+        """Return the call before each batch with which ranks learn of written weights; see :class:`AtSyncs`."""
+
+        def start() -> Callable[[], None]:
+            writes = self._watched_writes
+            return ignore if writes is None else self._flags.share_writes(writes)
+
+        return AtSyncs(is_due, start, late).before_batch
 
     def _agree_on_writes(self) -> None:
         """Before the plan is completed, let it follow weights that were written since the last step. Collective."""
@@ -481,7 +516,10 @@ class BaseStrategy(RankFiles):
         return self.gather
 
     def _end_watch(self) -> None:
-        """Stop watching for failed ranks, and restore the signal handlers."""
+        """Stop watching for failed ranks, and restore the signal handlers and Lightning's clock."""
+        clock, self._validation_clock = self._validation_clock, None
+        if clock is not None:
+            clock.close()
         if self._watch is not None:
             self._watch.stop()
         signal, self._signal = self._signal, None

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from lightning_dopt._utils import user_code
@@ -28,7 +30,7 @@ _IN_MODULE = (
 )
 _AT_LINE = (
     "this line calls a collective in every step, which waits for the link; training is faster if it does so only in "
-    "steps that log. A value with sync_dist=True waits only if it is monitored in every step, or with sync_dist='always'"
+    "steps that log. A value with sync_dist=True waits only if code reads it, or with sync_dist='always'"
 )
 
 
@@ -74,6 +76,13 @@ class UserCollectives:
     def ignore_step(self) -> None:
         """Leave the next step out of the count: the run itself has used the group."""
         self._is_ignored = True
+
+    @contextmanager
+    def uncounted(self) -> Iterator[None]:
+        """Within the block, collectives are the run's own."""
+        before = self._total()
+        yield
+        self._count += self._total() - before
 
     def before_optimizer(self) -> None:
         """Note the collectives since the last step of an optimizer."""

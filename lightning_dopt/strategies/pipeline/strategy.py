@@ -30,7 +30,6 @@ from lightning_dopt.lightning import (
     _private,
 )
 from lightning_dopt.plan import Plan
-from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
 from lightning_dopt.strategies.base.clipping import clips_for, largest_norm
 from lightning_dopt.strategies.base.collectives import StartMethod
@@ -330,15 +329,12 @@ class PipelineStrategy(PipelineEvaluation):
         self._checkpoints.restore()
         if self.probability is not None:
             checks.warn_of_repeats(module, trainer.accumulate_grad_batches, self.probability)
-        # Stages wait for each other in every step; read a step later, the flag costs no wait.
-        syncs_next, late = (lambda: True), True
-        if self.replicas is not None:
-            replicas = self.replicas
-            syncs_next, late = (lambda: replicas.engine.waits_for_all()), self.replicas.engine.plan.overlaps
-        self._signal = StopSignal(trainer, syncs_next, self._reduce_stop, late)
-        if self.replicas is not None and self._watch is not None:  # their next sync may be far away
-            with self._name_failed_rank("comparison of options"):
-                self._signal.agree_through_store(self._watch, lambda: self._step)
+        replicas = self.replicas
+        if replicas is None:
+            self._handle_signals()
+        else:
+            late = replicas.engine.plan.overlaps
+            self._handle_signals(self._sharing_writes(lambda: replicas.engine.waits_for_all(), late))
 
     # ------------------------------------------------------------------ the step
 

@@ -16,8 +16,6 @@ class Place(IntEnum):
     VALIDATION = 1
     EPOCH = 2
     END = 3
-    ALONE = 4
-    """Between two syncs, where a rank agrees only because it has got a signal."""
 
     def at(self, step: int) -> int:
         """This place after ``step`` optimizer steps, as one number."""
@@ -35,7 +33,6 @@ _WORDS = {
     Place.VALIDATION: "at validation",
     Place.EPOCH: "at the end of its epoch",
     Place.END: "at the end of training",
-    Place.ALONE: "between two syncs",
 }
 
 
@@ -58,5 +55,6 @@ def refuse_places(places: Sequence[int]) -> None:
         steps = place // _KINDS
         texts.append(f"rank(s) {', '.join(map(str, ranks))} {_WORDS[Place.of(place)]} after {steps} steps")
     raise SyncError(
-        f"ranks are out of step: {'; '.join(texts)}. Give all ranks the same number of batches, or use {own_pace()}"
+        f"ranks are out of step: {'; '.join(texts)}. Give all ranks the same number of batches, or use {own_pace()}; "
+        "if your code sets trainer.should_stop, set it on all ranks in the same step"
     )

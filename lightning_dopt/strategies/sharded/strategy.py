@@ -37,7 +37,6 @@ from lightning_dopt.optim import Dion2
 from lightning_dopt.plan import Plan
 from lightning_dopt.processes import hosted_nodes
 from lightning_dopt.processes.devices import unbind_gloo_from_device
-from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
 from lightning_dopt.strategies.base.machines import SCATTERED
 from lightning_dopt.strategies.base.meter import log_ledger
@@ -291,7 +290,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
             assert self._mesh is not None
             self.driver = self._nodes.connect(trainer, self._mesh, self.ledger, self._diagnose)
         if fitting:
-            self._signal = StopSignal(trainer, lambda: True, self._reduce_stop, late=False)
+            self._handle_signals(self._sharing_writes(lambda: True, late=False))
         self._loads.watch()
 
     def _shard(self, module: LightningModule) -> None:

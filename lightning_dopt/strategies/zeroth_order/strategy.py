@@ -26,7 +26,6 @@ from lightning_dopt.lightning import (
     _private,
     rank_zero_warn,
 )
-from lightning_dopt.processes.stop_signal import StopSignal
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks, warn_of_skipped_hooks
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.meter import log_ledger
@@ -139,7 +138,6 @@ class ZerothOrderStrategy(HasUpdates):
         """The log of all updates."""
         self._checkpoints = ZerothOrderCheckpoints(self)
         self._trained: list[int] = []
-        self._called = False
         self._without_loss = 0
 
     # ------------------------------------------------------------------ start
@@ -202,8 +200,8 @@ class ZerothOrderStrategy(HasUpdates):
             self.seed,
             self.parallel_passes,
         )
-        self._trained, self._called, self._without_loss = [], False, 0
-        self._signal = StopSignal(trainer, lambda: self._called, self._exchange, late=False)
+        self._trained, self._without_loss = [], 0
+        self._handle_signals()
 
     def _options(self) -> str:
         names = ("match", "samples", "directions", "eps", "density", "parallel_passes", "seed", "save")
@@ -301,8 +299,7 @@ class ZerothOrderStrategy(HasUpdates):
         groups = _private.unwrap_optimizer(optimizer).param_groups
         rates = tuple((float(group["lr"]), float(group["weight_decay"])) for group in groups)
         self.world.step = len(self.updates) + 1
-        calls = self._signal is not None and self._signal.noted
-        self._called = self.world.run(self.steps.step(rates, calls))
+        self.world.run(self.steps.step(rates))
         log_ledger(module, self.world.ledger, len(self.updates))
         return out
 
@@ -310,11 +307,6 @@ class ZerothOrderStrategy(HasUpdates):
     @override
     def _step(self) -> int:
         return len(self.updates)
-
-    def _exchange(self, stop: bool) -> Callable[[], bool]:
-        """Find out whether a rank stops, and save if one was warned of the time limit. Collective."""
-        self._called = False
-        return self._reduce_stop(stop)
 
     # ------------------------------------------------------------------ checkpoints and end
 

@@ -1,11 +1,14 @@
-"""``max_time`` and ``train_time_interval`` ask rank 0 after every batch whether their time is up. Most of that is left out."""
+"""Rank 0's clock decides ``max_time``, ``train_time_interval`` and ``val_check_interval``. Most batches need not ask it."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
+
+from lightning_dopt.lightning import _private_logging
 
 _MOST_BATCHES = 64
 """Batches between two questions. So a limit is late by at most as many, if the batches suddenly become slow."""
@@ -47,3 +50,33 @@ class TimeLimits:
         is_up, batches = broadcast((is_up_here, batches))
         self._last[id(callback)] = _Question(now, batches)
         return bool(is_up)
+
+
+class ValidationClock:
+    """Lets all ranks validate after the same batch if ``val_check_interval`` is a time. Lightning asks each rank's own clock.
+
+    Args:
+        trainer: The Trainer, when training starts.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._limits = TimeLimits()
+        self._epoch = trainer.current_epoch
+        self._patches = ExitStack()
+        _private_logging.around_step_row(self._patches, trainer, self._after_batch)
+        self._declare_passed = _private_logging.take_validation_clock(self._patches, trainer)
+
+    def close(self) -> None:
+        """Leave the decision to Lightning."""
+        self._patches.close()
+
+    def _after_batch(self, write_row: Callable[[], None]) -> None:
+        trainer = self._trainer
+        if trainer.current_epoch != self._epoch:
+            self._epoch = trainer.current_epoch
+            self._limits.forget()
+        left = _private_logging.seconds_until_validation(trainer)
+        if left is not None and self._limits.is_up(self, left <= 0, left, trainer.strategy.broadcast):
+            self._declare_passed()
+        write_row()
