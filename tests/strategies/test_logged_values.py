@@ -10,6 +10,7 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
+from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 
@@ -159,6 +160,10 @@ def test_only_what_is_read_costs_a_wait():
         early = Counts(read_from(logged_values.FIRST_BATCHES, rank=1))
         assert fit(early, **options)[1:] == (list(range(1, 41)), [])
         assert all(value == 2 * step for step, value in early.seen.items())
+
+        announces = Callback()
+        announces.monitor = "b"
+        assert fit(Counts(), callbacks=[announces] * rank, **options)[1:] == (list(range(1, 41)), [])
 
         late = Counts(read_from(22, rank=1))
         _, steps, said = fit(late, **options)

@@ -44,6 +44,8 @@ class _Report(NamedTuple):
     steps: dict[str, float]
     epochs: dict[str, list[float]]
     reads: list[tuple[str, bool, tuple[str, int] | None]]
+    monitored: list[str]
+    """Is sent at the start, since a callback may exist on one rank only."""
 
 
 class LoggedValues:
@@ -219,6 +221,7 @@ class LoggedValues:
             steps={key: number.item() for key, (_, number) in self._latest.items()},
             epochs={value.key: [total.item() for total in value.totals] for value in of_epoch},
             reads=self._reads.take(),
+            monitored=sorted(self._read) if self._is_starting else [],
         )
         with self._communicating():
             gathered: list[Any] = plain.all_gather(tuple(own))
@@ -246,6 +249,7 @@ class LoggedValues:
 
     def _follow_reads(self, reports: list[_Report]) -> None:
         """Reduce the names that any rank has read in every step from now on, and say so."""
+        self._read.update(*(report.monitored for report in reports))
         reads = [read for report in reports for read in report.reads if read[0] not in self._read]
         if not reads:
             return
