@@ -33,12 +33,15 @@ class Tag(IntEnum):
 
     PLAIN_DATA = 2**29
     REDUCTION = 2**29 + 1
+    BROADCAST = 2**29 + 2
 
 
 def is_by_gloo(tensor: Tensor, group: dist.ProcessGroup | None = None) -> bool:
     """Return whether gloo would carry a tensor, and the group is small enough to send directly."""
-    if not 1 < dist.get_world_size(group) <= MOST_RANKS:
-        return False
+    return 1 < dist.get_world_size(group) <= MOST_RANKS and _takes_gloo(tensor, group)
+
+
+def _takes_gloo(tensor: Tensor, group: dist.ProcessGroup | None) -> bool:
     has_gloo = "cpu:gloo" in dist.get_backend_config(group)
     return has_gloo and (tensor.is_cpu or groups.device_backend(group) is None)
 
@@ -65,6 +68,41 @@ def gather(own: Tensor, tag: Tag, group: dist.ProcessGroup | None = None) -> lis
         for work in swap([own] * size, boxes, tag, group):
             work.wait()
     return boxes
+
+
+def broadcast_(tensor: Tensor, source: int, group: dist.ProcessGroup | None, per_machine: int = 1) -> None:
+    """Broadcast a contiguous tensor from a global rank, in place. Collective.
+
+    Args:
+        tensor: The values, or room for them.
+        source: The rank that has them.
+        group: The ranks.
+        per_machine: The number of consecutive ranks on each machine, if ``source`` is rank 0 of all. Gloo knows no machines, and
+            would send a copy to each of these ranks.
+    """
+    if per_machine == 1 or not _takes_gloo(tensor, group):
+        dist.broadcast(tensor, source, group)
+        outside.count_broadcast(tensor.nbytes, source, group)
+        return
+    box = tensor.cpu()
+    rank = dist.get_rank()
+    first = rank - rank % per_machine
+    if rank == first:
+        _down_a_tree(box, range(0, dist.get_world_size(), per_machine))
+    _down_a_tree(box, range(first, first + per_machine))
+    tensor.copy_(box)
+
+
+def _down_a_tree(box: Tensor, ranks: Sequence[int]) -> None:
+    """Pass a tensor on from the first of these ranks, so that the number of those that have it doubles in each turn."""
+    place = ranks.index(dist.get_rank())
+    for turn in range((len(ranks) - 1).bit_length()):
+        informed = 2**turn
+        if place < informed and place + informed < len(ranks):
+            dist.send(box, ranks[place + informed], tag=Tag.BROADCAST)
+            outside.count(box.nbytes)
+        elif informed <= place < 2 * informed:
+            dist.recv(box, ranks[place - informed], tag=Tag.BROADCAST)
 
 
 def can_reduce(tensor: Tensor, operation: Any, group: dist.ProcessGroup | None) -> bool:

@@ -33,6 +33,8 @@ from lightning_dopt.errors import RefusalError
 _all_gather: Callable[..., Any] = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
 _LARGE = 2**20
 """Bytes of a message from which its copies cost more than a call for each rank."""
+_TINY = 2**14
+"""Bytes of a message that cost less than a round trip, even with a copy for each rank of a machine."""
 _AWAITED_AT_ONCE = ("consensus", "buffers")
 """The labels of sums that no computing hides. Up to :data:`_LARGE` bytes for each rank, they take two hops instead of a ring."""
 _BEHIND_ROUNDS = ("stop", "fit_link", "control variates")
@@ -310,7 +312,8 @@ class ProcessGroupWorld(PointToPoint):
         return dist.all_reduce(tensor, op=op, group=self.group, async_op=True)
 
     def _suits_two_hops(self, tensor: Tensor) -> bool:
-        is_small = tensor.nbytes <= _LARGE * self.size
+        # Each rank of a machine would send its own copy over the link.
+        is_small = tensor.nbytes <= (_LARGE * self.size if self.per_machine == 1 else _TINY)
         return self.size > 2 and is_small and tensor.is_contiguous() and self._sends_directly(direct.MOST_RANKS)
 
     def _start_gather(self, out: Tensor, payload: Tensor) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from itertools import compress
 from typing import NamedTuple
 
@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_dopt.comm import outside, plain
+from lightning_dopt.comm import direct, plain
 from lightning_dopt.comm.checksum import digest_each
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress._wire import as_bytes
@@ -43,21 +43,33 @@ def differing(tensors: Sequence[Tensor], group: dist.ProcessGroup | None = None)
     return [len(set(values)) > 1 for values in zip(*plain.all_gather(own, group), strict=True)]
 
 
-def share(tensors: Sequence[Tensor], source: int, group: dist.ProcessGroup | None = None) -> int:
+def share(
+    tensors: Sequence[Tensor],
+    source: int,
+    group: dist.ProcessGroup | None = None,
+    *,
+    per_machine: Callable[[], int] = lambda: 1,
+) -> int:
     """Give all ranks of a group the tensors of global rank ``source``, of any type. Collective.
+
+    Args:
+        tensors: They are written in place.
+        source: The rank that keeps its values.
+        group: The ranks.
+        per_machine: Returns that argument of :func:`direct.broadcast_`. It is called only if a tensor differs.
 
     Returns:
         The bytes of the tensors that differed; only these are sent.
     """
     parts = [distinct(tensor.data) for tensor in compress(tensors, differing(tensors, group))]
+    devices = per_machine() if parts else 1
     with torch.no_grad():
         for bucket in _buckets(parts):
             # Backends need contiguous memory, and bytes work for any dtype.
             wholes = [part.contiguous() for part in bucket]
             views = [whole.reshape(-1).view(torch.uint8) for whole in wholes]
             message = torch.cat(views) if len(views) > 1 else views[0]
-            dist.broadcast(message, source, group)
-            outside.count_broadcast(message.nbytes, source, group)
+            direct.broadcast_(message, source, group, devices)
             pieces = torch.split(message, [len(view) for view in views])
             for part, whole, view, piece in zip(bucket, wholes, views, pieces, strict=True):
                 view.copy_(piece)

@@ -15,6 +15,8 @@ from lightning_dopt.flat.slots import FlatBuffers, Lane, buckets, real
 
 PART_BYTES = 2**24
 """Bytes that one collective of a mean sends. A timeout counts from its start, however well it progresses."""
+_IN_SHARES = 2**14
+"""Bytes from which the ranks of a machine divide a sum among them, so that its link carries one copy."""
 
 
 class MeanReplica:
@@ -48,13 +50,31 @@ class MeanReplica:
         # The plain mean is scaled once, after the sum.
         if share != 1.0 / size:
             value.mul_(share * size)
-        total: Tensor = yield self.world.all_reduce(value, label, overhead=True)
+        total = yield from self._sum(value, label)
         # A rank may be lost during the sum, so this is read only now.
         present = self.world.present
         if len(present) == size:
             return total.mul_(1.0 / size)
         present_weight = sum(self.weights[j] for j in present)
         return total.mul_(1.0 / (size * present_weight))
+
+    def _sum(self, value: Tensor, label: str) -> Comm[Tensor]:
+        """Sum over all ranks, in place. Between machines with several ranks, each sends a share of its machine's sum."""
+        world = self.world
+        devices = world.per_machine
+        has_machines = 1 < devices < world.size and world.has_parts and world.leave_out is None
+        if not has_machines or value.nbytes < _IN_SHARES:
+            total: Tensor = yield world.all_reduce(value, label, overhead=True)
+            return total
+        machine = world.site(devices)
+        yield machine.all_reduce(value, f"{label}/site", overhead=True)
+        shares = list(value.view(-1).tensor_split(devices))
+        yield world.counterparts(devices).all_reduce(shares.pop(machine.rank), label, overhead=True)
+        # A sum with zeros gathers the shares in place, and is exact.
+        for share in shares:
+            share.zero_()
+        yield machine.all_reduce(value, f"{label}/site", overhead=True)
+        return value
 
     def consensus(
         self,

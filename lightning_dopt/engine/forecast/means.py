@@ -88,9 +88,18 @@ class Means:
         n = self._engine.world.size
         tensors = [*(engine.parameters[name] for name in names), engine.buffers.lane.live]
         nbytes = sum(tensor.numel() * max(4, tensor.element_size()) for tensor in tensors)
-        self.bytes += all_reduce_bytes(nbytes, n) // self._senders
-        self.crossing += all_reduce_bytes(nbytes, n)
-        self.seconds += max(link.all_reduce(nbytes, n) for link in self._links)
+        devices = engine.world.per_machine
+        if 1 < devices < n:
+            # Each rank sends a share over the link, between two sums within its machine.
+            senders = n // devices
+            self.bytes += all_reduce_bytes(nbytes // devices, senders)
+            if self._senders == 1:
+                self.bytes += 2 * all_reduce_bytes(nbytes, devices)
+        else:
+            senders = n
+            self.bytes += all_reduce_bytes(nbytes, n) // self._senders
+        self.crossing += all_reduce_bytes(nbytes, senders)
+        self.seconds += max(link.all_reduce(nbytes, senders) for link in self._links)
 
     def add_compressed(self) -> None:
         """Count the compressed final mean between the sites. In two phases it sends as much as an all-reduce."""
