@@ -33,8 +33,8 @@ Modules, by their job:
   ``unstepped``.
 * **Guards** are ``nonfinite``, ``checks`` and ``drift``, and the warnings of ``excess`` and ``gossip_pull``. ``late`` and
   ``lost_peers`` are for ranks that miss a round or fail.
-* **The mean of the replicas** is computed by ``mean``, or spared by ``equal`` and ``shared_model``. ``distance`` estimates how
-  far they are apart.
+* **The mean of the replicas** is computed by ``mean``, or spared by ``equal`` and ``shared_model``, as ``mean_choice``
+  decides. ``distance`` estimates how far they are apart.
 * **Without processes**, ``simulate`` runs many ranks, and ``forecast`` counts bytes, time and memory.
 
 Terms:

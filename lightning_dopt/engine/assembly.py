@@ -33,6 +33,7 @@ from lightning_dopt.engine.late import check_late
 from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.engine.lost_peers import check_links
 from lightning_dopt.engine.mean import MeanReplica
+from lightning_dopt.engine.mean_choice import MeanChoice
 from lightning_dopt.engine.placement import Offload, Placement
 from lightning_dopt.engine.replica_step import ReplicaStep
 from lightning_dopt.engine.rollbacks import Rollbacks
@@ -219,6 +220,7 @@ class EngineAssembly(EngineState):
         gradients = [gradient for group in self.gradients for gradient in group]
         self._syncs = CarriedSyncs(plan, self.all_runners, gradients, self.runners, says=world.rank == 0)
         self._watch_memories(gradients)
+        self.mean_choice = MeanChoice(sum(lane.numel for lane in self.flat.lanes), self._sharing_replicas, self.fitter)
         self.carried = self._list_carried()
         self.flat.hand_back()
 
@@ -238,6 +240,7 @@ class EngineAssembly(EngineState):
             self.replica_step,
             self.half.late,
             self._spikes,
+            self.mean_choice,
             # Loading it lets the others forget.
             self.rollbacks,
         ]
@@ -391,6 +394,14 @@ class EngineAssembly(EngineState):
         if any(sync.apply.at_next_send or sync.when.at_end for sync in syncs):
             return False
         return self._may_fit_link and self.rules.suits_large_models
+
+    @property
+    def _sharing_replicas(self) -> int:
+        """The number of replicas that have the shared model; 1 if there is none."""
+        if not self.has_shared_model:
+            return 1
+        sync = next(sync for sync in self.plan if sync.what.slot == "parameters")
+        return max(1, self.world.size // (sync.topology.site_size or 1))
 
     @property
     def _may_fit_link(self) -> bool:

@@ -21,47 +21,17 @@ from lightning_dopt.engine.phased import make_channel
 from lightning_dopt.engine.sync_runner import anchors_by_name, of_parameters
 from lightning_dopt.flat.slots import Field, Lane
 from lightning_dopt.plan import Sync
-from lightning_dopt.sync.ladder import FRAGMENTS
 
 if TYPE_CHECKING:
     from lightning_dopt.engine.engine import Engine
 
 LABEL = "final mean"
 """Name of the compressed mean in the ledger."""
-ROUNDS, SECONDS = 3, 10.0
-"""A mean is costly if it takes longer than both so many rounds and so many seconds."""
-SMALL = 250_000
-"""Number of parameters below which a mean is never costly."""
-LARGE = 50_000_000
-"""Number of parameters from which a mean counts as costly while the link has not been timed."""
 
 
 def anchors_of(engine: Engine) -> dict[str, Tensor]:
     """Return the anchors that are up to date, by the name of their parameter. The names are the same on all ranks."""
     return anchors_by_name(runner for runner in of_parameters(engine.runners) if not runner.stale)
-
-
-def mean_is_costly(engine: Engine, hurried: bool = False) -> bool:
-    """Return whether ``evaluate="auto"`` avoids the mean in float32. All ranks have the same times, and so the same answer.
-
-    Args:
-        engine: The engine.
-        hurried: Whether the process is about to be killed, so that long rounds are no excuse for a long mean.
-    """
-    count = sum(lane.numel for lane in engine.flat.lanes)
-    if count < SMALL or not engine.has_shared_model:
-        return False
-    site_size = _round_sync(engine).topology.site_size or 1
-    is_one_replica = site_size >= engine.world.size
-    if is_one_replica:
-        return False
-    if engine.fitter is None or not engine.fitter.ladder.recent:
-        return count >= LARGE
-    recent = engine.fitter.ladder.recent
-    # `travel` is the time of one fragment in one bit, and the mean sends all fragments in 32.
-    seconds = 32 * FRAGMENTS * min(times.travel for times in recent)
-    round_seconds = FRAGMENTS * engine.fitter.rung.interval * min(times.step for times in recent)
-    return seconds > SECONDS and (hurried or seconds > ROUNDS * round_seconds)
 
 
 def _round_sync(engine: Engine) -> Sync:

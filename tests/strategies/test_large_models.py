@@ -86,8 +86,38 @@ def test_behind_a_slow_link_only_the_end_sends_the_model_and_in_three_bits(tmp_p
     assert 0 <= slow["total"] - told.total_bytes < 4 * slow["bytes"][0] + 1000
 
 
+@pytest.mark.smoke
+def test_validations_take_the_mean_in_three_bits_if_that_is_cheap(tmp_path):
+    link = dopt.Link(mbit=8)
+
+    def fit(folder, path=None):
+        module, sent = Regressor(large, gentle), Sent(folder)
+        strategy = dopt.SlowLinkStrategy(link=link, link_step_seconds=0.25)
+        made = trainer(strategy, max_steps=36, val_check_interval=12, limit_val_batches=1, callbacks=[sent])
+        made.fit(module, regression(512), regression(), ckpt_path=path)
+        return vars(sent) | {"final": flat(module), "total": strategy.ledger.total}
+
+    def job(rank):
+        whole = fit(tmp_path)
+        assert torch.equal(fit(tmp_path / "again", tmp_path / "12.ckpt")["final"], whole["final"])
+        return whole
+
+    first, second = on_ranks(job, timeout=240)
+    count = len(first["final"])
+    assert all(3 / 8 < sent / count < 0.55 for sent in first["bytes"])
+    assert first["total"] - first["before"] < 0.55 * count, "the last validation has the final model"
+    assert torch.equal(first["validated"], second["validated"])
+    saved = torch.load(tmp_path / "36.ckpt")["state_dict"]
+    assert torch.equal(torch.cat([value.flatten() for value in saved.values()]).double(), first["validated"].double())
+    exact = (first["own"] + second["own"]) / 2
+    assert (first["validated"] - exact).norm() < (first["own"] - exact).norm(), "nearer than a replica"
+    shapes = {name: p.shape for name, p in large().named_parameters()}
+    told = forecast(plans.slow_link(), 2, shapes, 36, link, 0.25, validate_every=12, evaluate="auto")
+    assert first["total"] == pytest.approx(told.total_bytes, rel=0.1)
+
+
 def test_attach_shows_the_shared_model_unless_the_mean_is_asked_for(monkeypatch):
-    monkeypatch.setattr("lightning_dopt.engine.shared_model.LARGE", 0)
+    monkeypatch.setattr("lightning_dopt.engine.mean_choice.LARGE", 0)
 
     def sent(rank, **options):
         torch.manual_seed(0)

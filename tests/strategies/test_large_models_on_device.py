@@ -12,7 +12,7 @@ from torch import nn
 import lightning_dopt as dopt
 from lightning_dopt.comm import process_group
 from lightning_dopt.comm.pending import PendingWork
-from lightning_dopt.engine import shared_model, storage
+from lightning_dopt.engine import mean_choice, storage
 from lightning_dopt.strategies.base import driver
 from tests.support.device_tools import DEVICE, MARKS, device_ranks
 from tests.support.trainer_tools import Regressor, flat, regression
@@ -52,7 +52,7 @@ def placed(place, precision):
         (where,) = {tensor.device.type for tensor in (lane.anchor, momentum, *lane.channel.state.memory.values())}
         return flat(module).cpu(), where, str(said.call_args_list)
 
-    with mock.patch.object(storage, "PART", 256), mock.patch.multiple(shared_model, SMALL=0, LARGE=0):
+    with mock.patch.object(storage, "PART", 256), mock.patch.multiple(mean_choice, SMALL=0, LARGE=0):
         return fit([100_000, 400_000][place.rank]), fit(400_000, offload=False)
 
 

@@ -13,6 +13,7 @@ import pytest
 
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.comm.world import Comm
+from lightning_dopt.engine import mean_choice
 from lightning_dopt.engine.forecast.world import AllRanks
 from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.sync import ladder, short_rounds
@@ -47,22 +48,30 @@ def virtual_time(*modules: ModuleType) -> Iterator[VirtualTime]:
 
 
 def ignore_load() -> None:
-    """On the real clock, let rounds that fit the link measure it, but keep their rung.
+    """On the real clock, let rounds that fit the link measure it, but keep their rung and the exact mean.
 
     A busy machine looks like a slow link, and two runs that a test compares would then take different rounds.
     """
-    observe = LinkFitter._observe
+    observe, best = LinkFitter._observe, mean_choice.MeanChoice._best
+
+    def is_virtual(fitter: LinkFitter) -> bool:
+        # A forecast has no clock of its own either, but a virtual one for each rank.
+        return fitter.world.clock is not None or isinstance(fitter.world, AllRanks)
+
+    def choose_patiently(choice: mean_choice.MeanChoice, *arguments: object) -> mean_choice.Mean:
+        is_real = choice._fitter is not None and not is_virtual(choice._fitter)
+        with patched(mean_choice, FAST=math.inf if is_real else mean_choice.FAST):
+            return best(choice, *arguments)
 
     def observe_patiently(fitter: LinkFitter) -> Comm[None]:
         # Simulated ranks take turns at each wait, which must not lie within the patch.
         yield from fitter.wait_pending()
-        # A forecast has no clock of its own either, but a virtual one for each rank.
-        is_virtual = fitter.world.clock is not None or isinstance(fitter.world, AllRanks)
-        tolerated = ladder.LOST if is_virtual else math.inf
+        tolerated = ladder.LOST if is_virtual(fitter) else math.inf
         with patched(ladder, LOST=tolerated), patched(short_rounds, LOST=tolerated):
             yield from observe(fitter)
 
     LinkFitter._observe = observe_patiently
+    mean_choice.MeanChoice._best = choose_patiently
 
 
 def until(condition: Callable[[], object], timeout: float = 50.0) -> None:

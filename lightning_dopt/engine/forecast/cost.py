@@ -15,7 +15,7 @@ from lightning_dopt.compress.base import Compressor
 from lightning_dopt.engine.forecast.means import Means, changed_at_end, closed, differing
 from lightning_dopt.engine.forecast.sized import META, SizedEngine
 from lightning_dopt.engine.forecast.world import AllRanks
-from lightning_dopt.engine.shared_model import mean_is_costly
+from lightning_dopt.engine.mean_choice import Mean
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 from lightning_dopt.sync.ladder import Rung
@@ -205,7 +205,6 @@ class _DryRun:
         self.peak_step_bytes = 0
         self.pauses = {"start": 0.0, "validations and checkpoints": 0.0, "end": 0.0}
         self._may_avoid_mean = may_avoid_mean
-        self._mean_was_costly = False
         self._rounds_before_step: dict[str, int] = {}
         self._just_validated = False
 
@@ -230,9 +229,12 @@ class _DryRun:
     def validate(self) -> None:
         """Count the communication of a validation or a checkpoint."""
         waited = self._waited()
-        if self._avoids_mean():
+        choice = self._choose_mean()
+        if choice != Mean.EXACT:
             self.world.run(self.engine.wait_pending())
-        else:
+        if choice == Mean.COMPRESSED:
+            self.means.add_compressed()
+        elif choice == Mean.EXACT:
             self.means.add(differing(self.engine, self._rounds_before_step))
         self.pauses["validations and checkpoints"] += self._waited() - waited
         self._just_validated = True
@@ -243,9 +245,12 @@ class _DryRun:
         world = self.world
         bytes_before = [rank.ledger.bytes for rank in world.ranks]
         waited = self._waited()
-        if self._avoids_mean() and not engine.plan.last_round:
+        choice = self._choose_mean()
+        if choice != Mean.EXACT and not engine.plan.last_round:
             world.run(engine.wait_pending())
-            self.means.add_compressed()
+            # The mean of a validation after the last step is the final model.
+            if not (self._just_validated and choice == Mean.COMPRESSED):
+                self.means.add_compressed()
         else:
             needs_mean = set(engine.parameters)
             if self._just_validated:
@@ -257,11 +262,8 @@ class _DryRun:
         self.peak_step_bytes = max(self.peak_step_bytes, world.most_since(bytes_before))
         self.pauses["end"] = self._waited() - waited
 
-    def _avoids_mean(self) -> bool:
-        """Return whether the shared model replaces the mean. Once it has, it does so for the rest of the run."""
-        if self._may_avoid_mean and not self._mean_was_costly:
-            self._mean_was_costly = mean_is_costly(self.engine)
-        return self._mean_was_costly
+    def _choose_mean(self) -> Mean:
+        return self.engine.mean_choice.choose(self.engine.step) if self._may_avoid_mean else Mean.EXACT
 
     def _waited(self) -> float:
         """Return the seconds that the slowest rank has waited so far."""

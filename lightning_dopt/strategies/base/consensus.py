@@ -15,7 +15,8 @@ from lightning_dopt._utils.patch import patched
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.equal import KnownMeans, digests
-from lightning_dopt.engine.shared_model import CompressedMean, anchors_of, mean_is_costly
+from lightning_dopt.engine.mean_choice import Mean
+from lightning_dopt.engine.shared_model import CompressedMean, anchors_of
 from lightning_dopt.flat.slots import STATISTICS, Lane, real, shaped
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.strategies.base import _private_ddp
@@ -23,6 +24,11 @@ from lightning_dopt.strategies.base.anchor_model import has_anchors
 from lightning_dopt.strategies.base.start import COSTLY, NOTICEABLE
 from lightning_dopt.strategies.base.weights import LeftWeights, WeightSwap
 from lightning_dopt_command.units import as_bytes, as_seconds
+
+_REMARKS = {
+    Mean.COMPRESSED: " Validations and checkpoints had the mean of all replicas, sent in three bits.",
+    Mean.SHARED: " Validations and checkpoints during training had the model of the last rounds; the final one has every step.",
+}
 
 
 class _Change(IntEnum):
@@ -103,7 +109,8 @@ class ConsensusModel:
         """The option of the strategy. With ``"anchor"`` the shared model takes the place of the mean until training ends."""
         self.is_last_step: Callable[[], bool] = bool
         self.is_stopping: Callable[[], bool] = bool
-        self._was_costly = False
+        self._cheapest = Mean.EXACT
+        """The cheapest model that has stood for the mean."""
         self._has_told_cost = False
         self._in_own_block = False
 
@@ -152,18 +159,23 @@ class ConsensusModel:
         return self._swap is not None
 
     @property
+    def _choice(self) -> Mean:
+        """The model that ``evaluate="auto"`` takes after this step."""
+        if self.evaluate != "auto":
+            return Mean.EXACT
+        choice = self.engine.mean_choice.choose(self.engine.step, self.is_stopping())
+        self._cheapest = max(self._cheapest, choice)
+        return choice
+
+    @property
     def avoids_mean(self) -> bool:
-        """Whether ``evaluate="auto"`` has found the exact mean too costly. That is final, so that losses stay comparable."""
-        if self.evaluate == "auto" and not self._was_costly and mean_is_costly(self.engine, self.is_stopping()):
-            self._was_costly = True
-        return self._was_costly
+        """Whether ``evaluate="auto"`` finds the exact mean too costly after this step."""
+        return self._choice != Mean.EXACT
 
     @property
     def remark(self) -> str:
         """A sentence for the last line of a fit, with a space before it; empty if the mean was never avoided."""
-        if not self._was_costly:
-            return ""
-        return " Validations and checkpoints during training had the model of the last rounds; the final one has every step."
+        return _REMARKS.get(self._cheapest, "")
 
     @property
     def compresses_final_mean(self) -> bool:
@@ -175,7 +187,7 @@ class ConsensusModel:
         """Whether :meth:`model` is the shared model now."""
         if self.evaluate == "anchor":
             return True
-        return self.avoids_mean and not (self.is_last_step() and self.compresses_final_mean)
+        return self._choice == Mean.SHARED and not (self.is_last_step() and self.compresses_final_mean)
 
     def measure(self) -> None:
         """Update :attr:`distance`. Collective."""

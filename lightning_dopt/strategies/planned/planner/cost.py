@@ -18,7 +18,7 @@ from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.comm.link import Link
 from lightning_dopt.compress import LowRank
 from lightning_dopt.compress.base import Codec
-from lightning_dopt.engine import shared_model
+from lightning_dopt.engine import mean_choice, shared_model
 from lightning_dopt.engine.codec_ladder import CodecLadder, hops_of
 from lightning_dopt.engine.forecast import Forecast, forecast
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form, settled
@@ -197,7 +197,7 @@ def candidate(method: str, options: Options, run: Workload) -> Candidate:
     )
     means, last = _means(method, every, run)
     mean_size, senders = 4 * run.count, run.n
-    if method == "slow_link" and run.count >= shared_model.LARGE:  # as evaluate="auto" does in fixed rounds
+    if method == "slow_link" and run.count >= mean_choice.LARGE:  # as evaluate="auto" does in fixed rounds
         means, mean_size = 1, shared_model.compressed_bytes(run.count)
         senders //= int(options.get("within", 1))
     mean = all_reduce_bytes(mean_size, senders)

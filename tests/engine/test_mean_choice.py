@@ -1,0 +1,64 @@
+"""Validations and checkpoints take the best model that costs a small share of the training."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from lightning_dopt.engine.mean_choice import Mean, MeanChoice
+from lightning_dopt.sync.ladder import FRAGMENTS, IntervalTimes
+
+
+def behind(mean_seconds, replicas=2):
+    """A model of a million weights with steps of a second."""
+    times = IntervalTimes(mean_seconds / 32 / FRAGMENTS, 1.0, 0.0)
+    fitter = SimpleNamespace(ladder=SimpleNamespace(recent=[times]), rung=SimpleNamespace(interval=2))
+    fitter.world = SimpleNamespace(clock="virtual")
+    return MeanChoice(10**6, replicas, fitter)
+
+
+@pytest.mark.parametrize(
+    ("mean_seconds", "steps", "expected"),
+    [
+        (0.4, 1, Mean.EXACT),
+        (16, 400, Mean.EXACT),
+        (16, 300, Mean.COMPRESSED),
+        (16, 40, Mean.COMPRESSED),
+        (16, 30, Mean.SHARED),
+        (0.6, 1, Mean.SHARED),
+    ],
+)
+def test_the_mean_is_judged_against_the_steps_between_two(mean_seconds, steps, expected):
+    choice = behind(mean_seconds)
+    assert [choice.choose(k * steps) for k in (1, 1, 2, 3)] == [expected] * 4
+
+
+def test_a_checkpoint_just_before_a_validation_does_not_decide_for_it():
+    choice = behind(16)
+    assert {choice.choose(step) for step in (99, 100, 199, 200)} == {Mean.COMPRESSED}
+
+
+def test_a_run_leaves_the_shared_model_only_if_the_mean_has_become_far_cheaper():
+    choice = behind(16)
+    assert [choice.choose(step) for step in (1, 80, 400)] == [Mean.SHARED, Mean.SHARED, Mean.COMPRESSED]
+
+
+def test_a_process_that_is_about_to_be_killed_takes_no_long_mean():
+    assert [behind(seconds).choose(10**5, hurried=True) for seconds in (9, 50, 200)] == list(Mean)
+
+
+def test_a_resumed_run_counts_its_earlier_means():
+    whole, resumed, state = behind(16), behind(16), {}
+    for step in range(10, 400, 10):
+        whole.choose(step)
+    whole.save(state)
+    resumed.load(state)
+    assert resumed.choose(400) == whole.choose(400) == Mean.SHARED != behind(16).choose(400)
+
+
+@pytest.mark.parametrize(("mean_seconds", "expected"), [(16, Mean.EXACT), (30, Mean.SHARED)])
+def test_a_run_of_an_earlier_release_keeps_its_rule_through_further_checkpoints(mean_seconds, expected):
+    first, second, state = behind(mean_seconds), behind(mean_seconds), {}
+    first.load({})
+    first.save(state)
+    second.load(state)
+    assert first.choose(100) == second.choose(100) == expected
