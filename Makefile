@@ -30,7 +30,7 @@ packages = $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('pl
 DEVICE ?= cuda
 
 .PHONY: install constraints run test test-rest test-hosted test-slice test-all pretrained check lint bench gpu docs wheel-env wheel wheel-jobs \
-	oldest oldest-env oldest-slice oldest-qlora newest headline tables projects projects-env peers peers-env sweeps chaos windows windows-join clean
+	oldest oldest-env oldest-slice oldest-qlora oldest-pins newest headline tables projects projects-env peers peers-env sweeps chaos windows windows-join clean
 
 # A target that depends on $(NEEDS)NAME gets the packages of needs_NAME. The file says that they are installed.
 NEEDS := $(VENV)/.has-
@@ -168,6 +168,8 @@ windows-join: $(NEEDS)test  ## one of these runs
 	$(UNDER_WINE) -k joins_linux
 
 OLDEST := .venv-oldest
+# What a project may pin, and still use the strategies. That torchmetrics needs the pkg_resources of that setuptools.
+OLD_PINS := torchmetrics==0.10.0 jsonargparse==3.13.1 setuptools==79.0.1
 
 oldest-env: $(OLDEST)/.installed
 
@@ -175,18 +177,23 @@ $(OLDEST)/.installed: pyproject.toml constraints-oldest.txt
 	test -x $(OLDEST)/bin/python || $(PYTHON) -m venv $(OLDEST)
 	$(call install_into,$(OLDEST)) -c constraints-oldest.txt -e '.[recipes,finetune,sites,report,test]' bitsandbytes
 	$(OLDEST)/bin/python $(INSTALL) --no-deps --upgrade --target $(OLDEST)/quantize transformers==4.53.0
+	$(OLDEST)/bin/python $(INSTALL) --no-deps --upgrade --target $(OLDEST)/pins $(OLD_PINS)
 	touch $@
 
-oldest: oldest-qlora  ## the suite on the oldest versions that pyproject.toml claims
+oldest: oldest-qlora oldest-pins  ## the suite on the oldest versions that pyproject.toml claims
 	OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -m "not pretrained" $(PARALLEL)
 
-oldest-slice: $(NEEDS)test oldest-qlora  ## a slice of it, and a hosted run between the oldest torch and the newest
+oldest-slice: $(NEEDS)test oldest-qlora oldest-pins  ## a slice of it, and a hosted run between the oldest torch and the newest
 	OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -q $(FRAGILE) $(call files,relayed)
 	OTHER_PYTHON=$(OLDEST)/bin/python OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -q $(call files,fixed_ranks) -k different_versions
 
 oldest-qlora: oldest-env  ## QLoRA, which needs a later transformers than the rest
 	PYTHONPATH=$(abspath $(OLDEST))/quantize OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -q --all-extras \
 		$(call files,qlora) "tests/docs/test_shell_blocks.py::test_blocks_run_as_typed[finetune_llm]"
+
+oldest-pins: oldest-env  ## the strategies beside a torchmetrics and a jsonargparse that are too old for the recipes and the command
+	PYTHONPATH=$(abspath $(OLDEST))/pins OMP_NUM_THREADS=1 $(OLDEST)/bin/python $(PYTEST) -q $(call files,pins shared_metrics) \
+		-k "pins or those_of_ddp"
 
 ON_DEVICES = $(call files,devices device_rules device_table hosted_device large_models_on_device products)
 NEWEST ?= .venv-newest

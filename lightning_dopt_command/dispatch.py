@@ -134,8 +134,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
             from lightning_dopt_command import hosted
 
             raise SystemExit(hosted.main(words[0], words[1:]))
-        if text is None and find_spec("torch") is None:  # as on a machine that only serves
-            raise BadInputError("needs torch; install it, or run this command on a machine that trains")
+        if text is None:
+            _check_libraries()
         if text is None and words[0] == "recipes":
             from lightning_dopt_command import recipes
 
@@ -161,6 +161,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except BrokenPipeError:  # the reader has closed the pipe, such as `head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         raise SystemExit(1) from None
+
+
+def _check_libraries() -> None:
+    """Refuse a command that lacks what it needs. The package admits any jsonargparse, since projects pin old ones."""
+    if find_spec("torch") is None:  # as on a machine that only serves
+        raise BadInputError("needs torch; install it, or run this command on a machine that trains")
+    from importlib.metadata import version  # which the quick commands do without
+
+    found = version("jsonargparse")
+    if not found.startswith("4.") or int(found.split(".")[1]) < 49:
+        raise BadInputError(f'cannot use jsonargparse {found}: pip install "jsonargparse[signatures]>=4.49,<5"')
 
 
 @contextmanager

@@ -16,7 +16,6 @@ from typing import Any, NoReturn
 
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
-from torchmetrics import Metric
 from typing_extensions import override
 
 from lightning_dopt._utils.patch import ignore, patch, patched
@@ -29,6 +28,7 @@ from lightning_dopt.errors import Refusal, RefusalError
 from lightning_dopt.lightning import Callback, MisconfigurationException, Trainer, fabric
 from lightning_dopt.strategies import ReplicaStrategy
 from lightning_dopt.strategies.base import BaseStrategy
+from lightning_dopt.strategies.base.measured import metrics_of
 
 FIXED: dict[str, Any] = {
     "num_nodes": 1,
@@ -137,7 +137,7 @@ class Recorder(Callback):
         self._replica, _ = replica_of(trainer)
         torch.manual_seed(key(self.job.seed, self._replica))  # for accelerators
         if getattr(strategy, "evaluate", None) == "local":
-            for metric in (part for part in pl_module.modules() if isinstance(part, Metric)):
+            for metric in metrics_of(pl_module, "compare").values():
                 metric.distributed_available_fn = bool  # each rank has a score of its own
         if isinstance(strategy, BaseStrategy):
             engine = strategy.engine if isinstance(strategy, ReplicaStrategy) else None

@@ -17,6 +17,7 @@ from lightning_dopt._utils.patch import patched
 from lightning_dopt.comparison.limits import NeedsRealRanks
 from lightning_dopt.comparison.task import Job
 from lightning_dopt.lightning import LightningModule, pytorch  # type: ignore[attr-defined]
+from lightning_dopt.strategies.base.measured import metrics_of
 from lightning_dopt.strategies.base.written import updates_last
 
 
@@ -80,7 +81,7 @@ class Logged:
     """Takes the calls of ``self.log`` in one validation, and averages them by the sizes of the batches, as Lightning does."""
 
     def __init__(self, module: LightningModule) -> None:
-        metrics = (part for part in module.modules() if isinstance(part, Metric))
+        metrics = metrics_of(module, "compare").values()
         self._of_training = {id(metric): metric for metric in metrics if metric.update_called}
         self.batch: Any = None
         self._sums: dict[str, float] = defaultdict(float)

@@ -19,6 +19,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import CombinedLoader, Trainer
 from lightning_dopt.privacy import _private
 from lightning_dopt.privacy.sampling import Sampling
+from lightning_dopt.strategies.base.measured import metrics_of
 
 _LIGHTNING = r"(lightning\.pytorch|pytorch_lightning|lightning\.fabric|lightning_fabric)"
 _ALLOWED = re.compile(
@@ -148,7 +149,7 @@ class Senders:
         Raises:
             ValueError: checkpoints would hold the state of such a metric.
         """
-        metrics = {name: m for name, m in self.trainer.lightning_module.named_modules() if isinstance(m, Metric)}
+        metrics = metrics_of(self.trainer.lightning_module, "DifferentialPrivacy")
         before = self._updates
         self._updates = {id(m): m.update_count for m in metrics.values()}
         if not trained:

@@ -18,6 +18,14 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, Trainer
 
 
+def metrics_of(module: nn.Module, owner: str) -> dict[str, Metric]:
+    """Return a module's objects of torchmetrics by name, for an ``owner`` that counts their updates or decides on their sync."""
+    metrics = {name: part for name, part in module.named_modules() if isinstance(part, Metric)}
+    if metrics and not hasattr(Metric, "update_count"):
+        raise RefusalError(f"{owner}: needs torchmetrics 1.0 or later for the metric {min(metrics)!r}; upgrade it")
+    return metrics
+
+
 def measured(trainer: Trainer, module: LightningModule, metric: str, batches: int, owner: str) -> Tensor:
     """Run ``validation_step`` on this rank's validation data, and return the mean of what it logs as ``metric``.
 

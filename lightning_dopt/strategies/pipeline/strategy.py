@@ -10,7 +10,6 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torchmetrics import Metric
 from typing_extensions import override
 
 from lightning_dopt import plans
@@ -34,6 +33,7 @@ from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
 from lightning_dopt.strategies.base.clipping import clips_for, largest_norm
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.facts import shared_facts
+from lightning_dopt.strategies.base.measured import metrics_of
 from lightning_dopt.strategies.base.meter import log_ledger
 from lightning_dopt.strategies.base.settle import Facts, Given, settle
 from lightning_dopt.strategies.base.whole import around_loops
@@ -314,7 +314,7 @@ class PipelineStrategy(PipelineEvaluation):
         staged, several = self.staged, self._same_stages()
         assert staged is not None
         self._undo += [staged.replaced_forward(), around_loops(trainer, explained)]
-        self._undo += [staged.sync_metric(m, several) for m in module.modules() if isinstance(m, Metric)]
+        self._undo += [staged.sync_metric(m, several) for m in metrics_of(module, "PipelineStrategy").values()]
         if not fitting:
             return
         # Keeps the default plugin, which the property creates at each access.
