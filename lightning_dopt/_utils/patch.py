@@ -51,6 +51,29 @@ def wrap(stack: ExitStack, owner: Any, name: str, wrapper: Callable[..., Any]) -
     stack.callback(patch(owner, **{name: lambda *args, **kwargs: wrapper(original, *args, **kwargs)}))
 
 
+def wrap_once(owner: Any, name: str, wrapper: Callable[..., Any]) -> Callable[[], None]:
+    """Like :func:`wrap` for the next call alone, during which the object can be pickled again. Return what cancels it."""
+    original = getattr(owner, name)
+
+    def once(*args: Any, **options: Any) -> Any:  # no functools.wraps: Lightning would unwrap it and call nothing
+        undo()
+        return wrapper(original, *args, **options)
+
+    undo = patch(owner, **{name: once})
+    return undo
+
+
+def followed_by(then: Callable[[], object]) -> Callable[..., Any]:
+    """Return a wrapper that calls ``then`` after the original."""
+
+    def wrapper(original: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        result = original(*args, **options)
+        then()
+        return result
+
+    return wrapper
+
+
 @contextmanager
 def default_environment(**values: str) -> Iterator[None]:
     """Within the block, environment variables that are not set have these values."""

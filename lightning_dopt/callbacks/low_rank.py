@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -14,21 +15,14 @@ from torch.optim import Optimizer
 from lightning_dopt import lowrank
 from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
-from lightning_dopt._utils.patch import patch, patched
+from lightning_dopt._utils.patch import followed_by, patch, wrap, wrap_once
 from lightning_dopt.callbacks import low_rank_checks, low_rank_files, low_rank_start
 from lightning_dopt.checkpoints.format import EXPORT_KEY, FORMAT
 from lightning_dopt.comm import plain
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import (
-    Callback,
-    LightningModule,
-    Trainer,
-    _private,
-    rank_zero_info,
-    rank_zero_warn,
-)
+from lightning_dopt.lightning import Callback, LightningModule, Trainer, _private, rank_zero_info, rank_zero_warn
 from lightning_dopt.lowrank import earlier_layers, factor_rates, in_checkpoints, merged, notes, report
-from lightning_dopt.lowrank.choice import DEFAULT_BLOCKS, Request, choose
+from lightning_dopt.lowrank.choice import DEFAULT_BLOCKS, Request, choose, ranks_of
 from lightning_dopt.lowrank.convert import Conversion, check, check_init, conversions, convert_as
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
 from lightning_dopt.lowrank.lost_writes import LostWrites
@@ -162,23 +156,27 @@ class LowRank(Callback):
                 f"LowRank(merge=True): no rank of a {type(trainer.strategy).__name__} has whole matrices; remove it, and let "
                 "`dopt export` merge a checkpoint"
             )
-        configure = pl_module.configure_model
-
-        def configure_model() -> None:  # no functools.wraps: Lightning would unwrap it and call nothing
-            undo()  # runs once; a module with a closure cannot be pickled
-            configure()
-            was_merged = merged.is_merged(pl_module)
-            self._convert(trainer, pl_module, stage)
-            if was_merged and stage == "fit":
-                low_rank_checks.renew_averages(trainer, pl_module, {})
-            if low_rank_checks.has_flat_shards(trainer):
-                _prepare_for_shards(pl_module)
-
-        undo = patch(pl_module, configure_model=configure_model)
+        install = partial(wrap_once, pl_module, "configure_model", partial(self._configure_model, trainer, stage))
+        callbacks = trainer.callbacks  # type: ignore[attr-defined]
+        if averages := list(filter(low_rank_checks.is_average, callbacks[callbacks.index(self) :])):
+            # Their setup would take our hook for the user's, and warn that it may shard the model.
+            wrap_once(averages[-1], "setup", followed_by(install))
+        else:
+            install()
         low_rank_files.adapt(trainer, self)
         if stage == "fit":
             strategy = trainer.strategy
             patch(strategy, setup_optimizers=partial(self._setup_optimizers, strategy.setup_optimizers))
+
+    def _configure_model(self, trainer: Trainer, stage: str, configure: Callable[[], None]) -> None:
+        configure()
+        module = trainer.lightning_module
+        before = report.layouts(module)
+        self._convert(trainer, module, stage)
+        if stage == "fit" and report.layouts(module) != before:
+            low_rank_checks.adapt_copies(trainer, module, before)
+        if low_rank_checks.has_flat_shards(trainer):
+            _prepare_for_shards(module)
 
     def _convert(self, trainer: Trainer, module: LightningModule, stage: str) -> None:
         path = _private.checkpoint_to_load(trainer)
@@ -202,8 +200,6 @@ class LowRank(Callback):
 
     def _convert_dense(self, trainer: Trainer, module: Any, stage: str, path: Any, was_merged: bool) -> None:
         weights = report.count(module.parameters())
-        layouts = low_rank_checks.layouts(module)
-        self._successors = Successors(module)
         request = Request(self.method, self.blocks, self.targets, self.rank, self.budget, self.profile)
         from_scratch = self.init == "random" and not self.method.keeps_weights
         start = Start(module, choose(module, request), from_scratch, was_merged)
@@ -215,6 +211,7 @@ class LowRank(Callback):
         link = link_of(trainer)
         if link is not None and link.shapes and stage == "fit":
             chosen = earlier_layers.of_run(dict(link.shapes), module, request, chosen)
+        self._successors = Successors(module, ranks_of(chosen))
         convert = partial(start.convert, request, chosen, self.init)
         approximates = self.init == "svd" and not self.method.keeps_weights and path is None
         lines = []
@@ -232,8 +229,6 @@ class LowRank(Callback):
             line += "; method='diagonal' learned better than this default in our runs"
         for each in (line, *lines):
             rank_zero_info(each)
-        if stage == "fit":
-            low_rank_checks.renew_averages(trainer, module, layouts)
 
     @property
     def _merges(self) -> bool:
@@ -245,34 +240,22 @@ class LowRank(Callback):
             return
         if not low_rank_checks.has_shards(trainer) and merged.is_whole(module):
             merged.merge(module)
-            low_rank_files.adapt_to_merged(trainer)
         elif self.merge:
-            rank_zero_warn(
-                "LowRank(merge=True): this rank has only a part of the model; `dopt export` merges a checkpoint"
-            )
+            rank_zero_warn("LowRank(merge=True): this rank has only a part of the model; merge with `dopt export`")
 
     def _has_options(self, options: dict[str, Any]) -> bool:
         # Earlier releases have stored the name of the stack that they found.
-        return options == self._options() or (
-            self.blocks == DEFAULT_BLOCKS and options | {"blocks": self.blocks} == self._options()
-        )
+        blocks = DEFAULT_BLOCKS if self.blocks == DEFAULT_BLOCKS else options["blocks"]
+        return options | {"blocks": blocks} == self._options()
 
     def _setup_optimizers(self, setup: Callable[[Trainer], None], trainer: Trainer) -> None:
         LostWrites.active = self._writes = LostWrites()
         module = trainer.lightning_module
-        configure = module.configure_optimizers
-        successors, self._successors = self._successors, None
-
-        def configure_optimizers() -> Any:
-            made = configure()
-            if successors is not None:
-                successors.put_into(made)
-            return made
-
-        with (
-            factor_rates.own_groups(report.factors_of(module), self.factor_lr),
-            patched(module, configure_optimizers=configure_optimizers),
-        ):
+        with ExitStack() as stack:
+            stack.enter_context(factor_rates.own_groups(report.factors_of(module), self.factor_lr))
+            if self._successors is not None:
+                wrap(stack, module, "configure_optimizers", self._successors.configure_optimizers)
+            self._successors = None
             setup(trainer)
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -340,14 +323,10 @@ class LowRank(Callback):
             low_rank_checks.warn_of_lost_writes(self._writes)
         if self._measured_from not in (None, step):
             self._measured_from = None
-            if lowrank.Grass.select(pl_module, trainer.optimizers, partial(_total, trainer)):
+            if lowrank.Grass.select(pl_module, trainer.optimizers, partial(trainer.strategy.reduce, reduce_op="sum")):
                 self._restarted = step
-        if (
-            isinstance(self.method, lowrank.ReLoRA)
-            and step
-            and step % self.method.every == 0
-            and step != self._restarted
-        ):
+        has_stepped = step not in (0, self._restarted)
+        if isinstance(self.method, lowrank.ReLoRA) and has_stepped and step % self.method.every == 0:
             lowrank.restart(pl_module, trainer.optimizers, self.method.keep, step=step)
             self._restarted = step
         often = max(1, trainer.log_every_n_steps)  # type: ignore[attr-defined]
@@ -389,9 +368,10 @@ class LowRank(Callback):
             ValueError: a run of ReLoRA or Grass would continue without the callback, which does a part of their steps.
         """
         saved = in_checkpoints.conversions_in(checkpoint, checkpoint.get(EXPORT_KEY))
-        if _fits_without_callback(module):
+        if module._trainer is not None and _fits_without_callback(module.trainer):
             for name in {each["method"]["name"] for each in saved} & {"ReLoRA", "Grass"}:
                 raise RefusalError(f"the checkpoint was trained with {name}; add the callback LowRank to continue it")
+            low_rank_files.unmerge_after_hooks(module.trainer.strategy, checkpoint)
         if not merged.unmerge_checkpoint(checkpoint):
             return
         if saved:
@@ -474,24 +454,17 @@ def _convert_parent(trainer: Any, of_worker: tuple[list[Conversion], Any]) -> No
         if isinstance(callback, LowRank):
             callback._conversions = saved
             low_rank_files.adapt(trainer, callback)
-            _after_next_load(module, partial(callback._merge, trainer, module))
+            wrap_once(module, "load_state_dict", followed_by(partial(callback._merge, trainer, module)))
 
 
-def _after_next_load(module: nn.Module, call: Callable[[], None]) -> None:
-    def load_state_dict(*args: Any, **options: Any) -> Any:
-        undo()
-        result = module.load_state_dict(*args, **options)
-        call()
-        return result
-
-    undo = patch(module, load_state_dict=load_state_dict)
+def _name_missing_callback(trainer: Any, checkpoint: Mapping[str, Any]) -> None:
+    """Raise an error if a checkpoint has failed to load because the module is not converted."""
+    options = in_checkpoints.callback_state(checkpoint).get("options")
+    if options and _fits_without_callback(trainer) and not conversions(trainer.lightning_module):
+        raise RefusalError(f"ckpt_path: to resume it, add lightning_dopt.callbacks.LowRank, which ran with {options}")
 
 
-def _fits_without_callback(module: LightningModule) -> bool:
-    try:
-        trainer: Any = module.trainer
-    except RuntimeError:  # it has none
-        return False
+def _fits_without_callback(trainer: Any) -> bool:
     return trainer.state.fn == "fit" and not any(isinstance(each, LowRank) for each in trainer.callbacks)
 
 
@@ -511,10 +484,9 @@ def _check_grass(trainer: Trainer) -> None:
         )
 
 
-def _total(trainer: Trainer, tensor: torch.Tensor) -> torch.Tensor:
-    return trainer.strategy.reduce(tensor, reduce_op="sum")
-
-
 def _whole(tensor: Any) -> torch.Tensor:
     """A tensor that may be sharded, with all its elements. Collective if it is."""
     return tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+
+
+_private.explain_failed_restores(_name_missing_callback)

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from types import ModuleType
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lightning_dopt.lightning import LightningModule, ModelParallelStrategy, rank_zero_warn
+from lightning_dopt.lightning import LightningModule, ModelParallelStrategy, Trainer, rank_zero_warn
+from lightning_dopt.lowrank._private import set_factor_loader
 from lightning_dopt.lowrank.convert import conversions
+from lightning_dopt.lowrank.forms import FactorLoader
+from lightning_dopt.lowrank.in_checkpoints import can_merge
 from lightning_dopt.lowrank.lost_writes import LostWrites
-from lightning_dopt.lowrank.report import factors_of, layout
+from lightning_dopt.lowrank.matrices import joined
+from lightning_dopt.lowrank.merged import OF_TORCH
+from lightning_dopt.lowrank.merging import low_rank_layers
+from lightning_dopt.lowrank.report import Layout, factors_of, layouts
 
 _AVERAGES = {"WeightAveraging", "StochasticWeightAveraging"}
-Layout = tuple[tuple[str, int], ...]
 
 
 def has_flat_shards(trainer: Any) -> bool:
@@ -27,35 +33,56 @@ def has_shards(trainer: Any) -> bool:
     return isinstance(trainer.strategy, ModelParallelStrategy) or has_flat_shards(trainer)
 
 
-def layouts(model: nn.Module) -> dict[str, Layout]:
-    """Return the names and sizes of the weights in each list of a model."""
-    lists = {path: each for path, each in model.named_modules() if isinstance(each, nn.ModuleList | nn.Sequential)}
-    return {path: layout(each) for path, each in lists.items()}
+def is_average(callback: Any) -> bool:
+    """Return whether a callback is one of Lightning's moving averages."""
+    return any(kind.__name__ in _AVERAGES for kind in type(callback).__mro__)
 
 
-def renew_averages(trainer: Any, module: LightningModule, before: dict[str, Layout]) -> None:
-    """Let Lightning's averaging callbacks copy the converted module, and warn of other copies of the dense one.
+def knows_factors(owner: Any, trainer: Any) -> bool:
+    """Return whether a callback or the module has copies of factors, or an optimizer that swaps its own into them."""
+    module = trainer.lightning_module
+    shapes = {each.shape for each in factors_of(module)}
+    own = set(map(id, module.parameters()))
+    copies = (each for each in _held_by(owner) if isinstance(each, Tensor) and id(each) not in own)
+    return any(hasattr(each, "eval") for each in trainer.optimizers) or any(each.shape in shapes for each in copies)
+
+
+def _held_by(owner: Any, depth: int = 3) -> Iterator[Any]:
+    """Yield an object and what it holds in attributes and containers, short of Lightning's and an optimizer's state."""
+    yield owner
+    members: Any = getattr(owner, "__dict__", {}).values()
+    if isinstance(owner, nn.Module):
+        attributes = [each for part in owner.modules() for name, each in vars(part).items() if name not in OF_TORCH]
+        members = [*owner.parameters(), *owner.buffers(), *attributes]
+    elif isinstance(owner, dict | list | tuple):
+        members = owner.values() if isinstance(owner, dict) else owner
+    if depth and not isinstance(owner, Trainer | Optimizer | ModuleType | type):
+        for member in members:
+            yield from _held_by(member, depth - 1)
+
+
+def adapt_copies(trainer: Any, module: LightningModule, before: dict[str, Layout]) -> None:
+    """Let Lightning's averaging callbacks copy the converted module, and other copies of the dense one load its factors.
 
     Args:
         trainer: Has the callbacks.
         module: Has just been converted.
-        before: Its :func:`layouts` before that.
+        before: The layouts of its parts before that.
     """
-    holders: list[tuple[str, nn.Module]] = [(type(module).__name__, module)]
-    for callback in trainer.callbacks:
-        copies = [value for value in vars(callback).values() if isinstance(value, nn.Module) and value is not module]
-        if copies and _AVERAGES & {kind.__name__ for kind in type(callback).__mro__}:
-            callback.setup(trainer, module, "fit")
-        else:
-            holders += [(type(callback).__name__, copy) for copy in copies]
-    dense = {before.get(each["blocks"]) for each in conversions(module) if any(each["layers"].values())}
-    for owner, holder in holders:
-        if path := next((path for path, found in layouts(holder).items() if found in dense), None):
-            rank_zero_warn(
-                f"LowRank: {owner} has a dense copy of converted layers, {path}; if that is a moving average, make the copy after "
-                "calling lowrank.convert yourself, or in on_fit_start"
-            )
-            return
+    for callback in filter(is_average, trainer.callbacks):
+        callback.setup(trainer, module, "fit")
+    originals = {before.get(each["blocks"]): each for each in conversions(module) if any(each["layers"].values())}
+    holders = [each for each in _held_by([module, *trainer.callbacks], depth=4) if isinstance(each, nn.Module)]
+    copies = [(each, path, layout) for each in holders for path, layout in layouts(each).items() if layout in originals]
+    for holder, path, layout in copies:
+        if can_merge([originals[layout]]):
+            for name, layer in low_rank_layers(module.get_submodule(originals[layout]["blocks"])).items():
+                set_factor_loader(holder.get_submodule(joined(path, name)), FactorLoader(layer))
+    for holder, path, _ in copies[:1]:
+        rank_zero_warn(
+            f"LowRank: {type(holder).__name__} has a dense copy of converted layers, {path}; if that is a moving average, let it "
+            "equal its original before the fit, or make it in on_fit_start"
+        )
 
 
 def warn_of_lost_writes(writes: LostWrites | None) -> None:
@@ -86,9 +113,7 @@ class FirstStep:
         """Warn of factors without an optimizer, and of those without a gradient."""
         factors = {id(each) for each in factors_of(module) if each.requires_grad and each.numel() and not each.is_meta}
         names = {id(weight): name for name, weight in module.named_parameters() if id(weight) in factors}
-        held = {
-            id(weight) for optimizer in optimizers for group in optimizer.param_groups for weight in group["params"]
-        }
+        held = {id(weight) for each in optimizers for group in each.param_groups for weight in group["params"]}
         if missed := [name for key, name in names.items() if key not in held]:
             rank_zero_warn(
                 f"LowRank: {len(missed)} of {len(names)} factors are in no optimizer and stay untrained, such as {missed[0]}; "

@@ -1,30 +1,35 @@
 """What ``LowRank`` adds to checkpoints, and reads from them, outside the hooks of a callback.
 
 Those are not called with ``save_weights_only``, a later one may replace the weights, and they load after the module.
+
+Strategies get a checkpoint with factors, from which they make the files of their ranks. If the model merges, the user's hooks
+and the main file get dense weights.
 """
 
 from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from lightning_dopt._utils.patch import patch, patched
-from lightning_dopt.callbacks.low_rank_checks import has_shards
+from lightning_dopt._utils import user_code
+from lightning_dopt._utils.patch import patch, patched, wrap_once
+from lightning_dopt.callbacks.low_rank_checks import has_shards, is_average, knows_factors
 from lightning_dopt.checkpoints.format import EXPORT_KEY
 from lightning_dopt.comm import plain
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.lightning import _private
 from lightning_dopt.lowrank import in_checkpoints, merged, notes
 from lightning_dopt.lowrank.convert import Conversion, conversions
+from lightning_dopt.lowrank.forms import State
 from lightning_dopt.lowrank.matrices import joined
 from lightning_dopt.strategies.base.whole import WholeModel
 from lightning_dopt.strategies.replica import ReplicaStrategy
-
-State = dict[str, Any]
 
 
 def adapt(trainer: Any, callback: Any) -> None:
@@ -35,17 +40,59 @@ def adapt(trainer: Any, callback: Any) -> None:
         patch(strategy, load_checkpoint=partial(_load, strategy, strategy.load_checkpoint))
         if not isinstance(strategy, ReplicaStrategy):  # which keeps the files of its ranks small
             patch(strategy, save_checkpoint=partial(_save, strategy, strategy.save_checkpoint))
-
-
-def adapt_to_merged(trainer: Any) -> None:
-    """Let a Trainer save a module that was merged after its fit."""
     if getattr(trainer.save_checkpoint, "func", None) is not _save_merged:
         patch(trainer, save_checkpoint=partial(_save_merged, trainer, trainer.save_checkpoint))
+        _private.around_dump(trainer, partial(_dump, trainer, callback))
 
 
 def _save_merged(trainer: Any, save: Callable[..., None], *args: Any, **options: Any) -> None:
-    with merged.saving(trainer.lightning_module):
+    with ExitStack() as stack:
+        merged.show_factors(stack, trainer.lightning_module)
         save(*args, **options)
+
+
+def _dump(trainer: Any, callback: Any, dump: Callable[..., State], *args: Any, **options: Any) -> State:
+    """Make a checkpoint, and let the user's hooks see it and the module with dense layers."""
+    module = trainer.lightning_module
+    hooked = [each for each in (*trainer.callbacks, module) if user_code.definition(each.on_save_checkpoint)]
+    owners = [each for each in (*trainer.callbacks, module) if each in hooked or is_average(each) or each is module]
+    kept: State = {}
+
+    def call_dense(owner: Any, hook: Callable[..., None], *arguments: Any) -> None:
+        checkpoint = arguments[-1]
+        is_possible = not kept and _can_merge(trainer.strategy, callback, checkpoint) and merged.is_whole(module)
+        # A moving average works on factors, and the layers stay dense for all later hooks.
+        if is_possible and not any(knows_factors(each, trainer) for each in owners[owners.index(owner) :]):
+            # The module of a pipeline lacks the weights of other stages.
+            of_stages = checkpoint["state_dict"] if isinstance(trainer.strategy, WholeModel) else {}
+            kept.update(merged.merge_checkpoint(module, checkpoint).pop(merged.KEY, {}))
+            merged.show_dense_layers(stack, module, of_stages)
+            state = checkpoint["state_dict"]
+            state.update({name: state.pop(name) for name in module.state_dict() if name in state})  # in dense order
+        hook(*arguments)
+
+    with ExitStack() as stack:
+        for owner in hooked:
+            stack.callback(wrap_once(owner, "on_save_checkpoint", partial(call_dense, owner)))
+        checkpoint = dump(*args, **options)
+    if kept and kept["factors"].keys().isdisjoint(checkpoint.get("state_dict", ())):
+        checkpoint[merged.KEY] = kept
+    elif hooked and _can_merge(trainer.strategy, callback, checkpoint):
+        merged.merge_checkpoint(module, checkpoint)  # which adds the supports that a hook has dropped
+    if "state_dict" not in checkpoint or merged.is_edited(checkpoint):
+        kept[merged.BY_HOOK] = True
+    else:
+        merged.unmerge_checkpoint(checkpoint)
+    return checkpoint
+
+
+def _can_merge(strategy: Any, callback: Any, checkpoint: State) -> bool:
+    module = strategy.lightning_module
+    if not callback._merges or "state_dict" not in checkpoint or has_shards(module.trainer):
+        return False
+    has_all_stages = strategy.is_global_zero and len(checkpoint["state_dict"]) >= len(module.state_dict())
+    drops_weights = getattr(strategy, "save", None) == "updates" or hasattr(strategy, "deepspeed_engine")
+    return not drops_weights and (has_all_stages or not isinstance(strategy, WholeModel))
 
 
 def _save(strategy: Any, save: Callable[..., None], checkpoint: State, *args: Any, **options: Any) -> None:
@@ -61,15 +108,13 @@ def _as_main_file(strategy: Any, callback: Any, checkpoint: State) -> State:
         return checkpoint
     if saved and not in_checkpoints.callback_state(checkpoint):
         checkpoint[EXPORT_KEY] = {**checkpoint.get(EXPORT_KEY, {}), "low_rank": saved}
-    if "state_dict" not in checkpoint or has_shards(module.trainer):
-        return checkpoint
-    is_split = isinstance(strategy, WholeModel)
-    lacks_stages = is_split and len(checkpoint["state_dict"]) < len(module.state_dict())
-    drops_weights = getattr(strategy, "save", None) == "updates" or hasattr(strategy, "deepspeed_engine")
-    if callback._merges and not (lacks_stages or drops_weights):
+    if merged.KEY not in checkpoint and _can_merge(strategy, callback, checkpoint):
         merged.merge_checkpoint(module, checkpoint)
+    if merged.KEY in checkpoint and "hyper_parameters" in checkpoint:
+        checkpoint["hyper_parameters"] = merged.with_dense_networks(checkpoint["hyper_parameters"], module)
     # Loaders of split models compare the names in their own ways.
-    if merged.KEY not in checkpoint and not is_split:
+    is_split = isinstance(strategy, WholeModel) or has_shards(module.trainer)
+    if merged.KEY not in checkpoint and "state_dict" in checkpoint and not is_split:
         state = checkpoint["state_dict"] = copy.copy(checkpoint["state_dict"])
         for each in [each for each in saved if each["layers"]][:1]:
             state[joined(each["blocks"], notes.ADVICE)] = torch.zeros(0, dtype=torch.uint8)
@@ -79,10 +124,11 @@ def _as_main_file(strategy: Any, callback: Any, checkpoint: State) -> State:
 def _load(strategy: Any, load: Callable[..., State], *args: Any, **options: Any) -> State:
     module = strategy.lightning_module
     read = strategy.checkpoint_io.load_checkpoint
+    resumes = module.trainer.state.fn == "fit"
 
     def read_unedited(*args: Any, **options: Any) -> State:
         found: State = read(*args, **options)
-        if module.trainer.state.fn == "fit" and merged.is_edited(found):
+        if resumes and merged.is_edited(found) and merged.BY_HOOK not in found[merged.KEY]:
             raise RefusalError(
                 "LowRank: the checkpoint's dense weights were edited, so its factors and their optimizer state are out of "
                 "date; load it with load_from_checkpoint, and fit without ckpt_path"
@@ -92,9 +138,24 @@ def _load(strategy: Any, load: Callable[..., State], *args: Any, **options: Any)
     # Replicas resume from their own files, and would not show an edit of the main file.
     with patched(strategy.checkpoint_io, load_checkpoint=read_unedited):
         checkpoint = load(*args, **options)
+    if resumes:
+        unmerge_after_hooks(strategy, checkpoint)
     if not merged.unmerge_checkpoint(checkpoint) and conversions(module) and not has_shards(module.trainer):
         merged.merge(module)
     return checkpoint
+
+
+def unmerge_after_hooks(strategy: Any, checkpoint: Any) -> None:
+    """If a hook has edited the dense weights of a checkpoint, put in its factors only after ``on_load_checkpoint``."""
+
+    def load_factors(load: Callable[..., None], loaded: State, **options: Any) -> None:
+        loaded[merged.KEY] = {"factors": kept["factors"], "products": kept["products"]}
+        merged.unmerge_checkpoint(loaded)
+        load(loaded, **options)
+
+    if merged.BY_HOOK in checkpoint.get(merged.KEY, {}):
+        kept = checkpoint.pop(merged.KEY)
+        wrap_once(strategy, "load_model_state_dict", load_factors)
 
 
 def conversions_at(path: Any, are_own: Callable[[dict[str, Any]], bool]) -> list[Conversion]:

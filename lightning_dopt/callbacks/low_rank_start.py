@@ -23,7 +23,7 @@ from lightning_dopt.checkpoints.rng import RandomStream, same_random_numbers
 from lightning_dopt.comm import outside, plain
 from lightning_dopt.files import first_line
 from lightning_dopt.lightning import CombinedLoader, DummyLogger, LightningModule, Trainer, rank_zero_warn
-from lightning_dopt.lowrank import batches, calibration, notes, report
+from lightning_dopt.lowrank import batches, calibration, merged, notes, report
 from lightning_dopt.lowrank.choice import Conversion, ranks_of
 from lightning_dopt.lowrank.matrices import Matrix
 from lightning_dopt.strategies.base.start import share_start
@@ -62,8 +62,7 @@ def convert_on_data(
         if not trial.total(torch.tensor(len(ranks.keys() - kept))):
             convert()
             return []
-        obstacle = trial.read(count)
-        if obstacle:
+        if obstacle := trial.read(count):
             rank_zero_warn(
                 f"LowRank(init='svd'): looks at no data, since {obstacle}; it approximates the weights alone"
             )
@@ -250,19 +249,17 @@ class _Trial:
                     stack.enter_context(patched(part, log=ignore, log_dict=ignore, print=ignore, _device=self._device))
             for part in by_batches:
                 part.training = True
-            stand_ins = dict.fromkeys(("toggle_optimizer", "untoggle_optimizer", "clip_gradients"), ignore)
+            stand_ins: Any = dict.fromkeys(("toggle_optimizer", "untoggle_optimizer", "clip_gradients"), ignore)
             optimizers = idle if len(idle) > 1 else idle[0]
-            stack.enter_context(
-                patched(module, manual_backward=backward, optimizers=lambda *_, **__: optimizers, **stand_ins)
-            )
+            stand_ins |= {"manual_backward": backward, "optimizers": lambda *_, **__: optimizers}
+            stack.enter_context(patched(module, **stand_ins))
             yield
 
 
 def _copy_state(part: nn.Module) -> None:
     """Give a module copies of the attributes that a step may change in place, such as the states of a metric."""
-    of_torch = vars(nn.Module())
     for name, value in vars(part).items():
-        if name not in of_torch:
+        if name not in merged.OF_TORCH:
             vars(part)[name] = _copied(value, depth=2)
 
 

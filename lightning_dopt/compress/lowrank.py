@@ -20,6 +20,8 @@ from lightning_dopt.flat.slots import add_each, copy_each
 
 _EXTRA, _ITERATIONS = 8, 4  # additional columns, and iterations, to measure the error of a rank
 
+_NOT_THE_CALLBACK = "this is the codec of PowerSGD; the callback is lightning_dopt.callbacks.LowRank"
+
 
 class LowRank(Compressor):
     """PowerSGD: a matrix ``M`` (a x b) is sent as ``P`` (a x r, orthonormal columns) and ``Q = M^T P`` (b x r).
@@ -65,6 +67,8 @@ class LowRank(Compressor):
         transpose: bool = False,
         bits: Literal[4, 32] = 32,
     ) -> None:
+        if isinstance(min_ratio, str) or (isinstance(rank, float) and rank < 1):
+            raise RefusalError(f"LowRank(rank={rank!r}, ...): {_NOT_THE_CALLBACK}")
         self.rank = check_int("LowRank", "rank", rank, 1)
         self.min_ratio = check_float("LowRank", "min_ratio", min_ratio, 0.0, open_low=True)
         self.unit = check_flag("LowRank", "unit", unit)
@@ -81,9 +85,7 @@ class LowRank(Compressor):
     def __getattr__(self, name: str) -> object:
         # A Trainer does not check its callbacks, and only fails to find their hooks.
         if name in ("setup", "state_key") or name.startswith("on_"):
-            raise AttributeError(
-                f"Trainer(callbacks=[{self!r}]): this is the codec of PowerSGD; the callback is lightning_dopt.callbacks.LowRank"
-            )
+            raise AttributeError(f"Trainer(callbacks=[{self!r}]): {_NOT_THE_CALLBACK}")
         return object.__getattribute__(self, name)
 
     def factors(self, shape: Shape) -> tuple[int, int, int] | None:

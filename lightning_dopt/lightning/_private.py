@@ -181,6 +181,29 @@ def dump_checkpoint(trainer: Any, weights_only: bool = False) -> dict[str, Any]:
     return trainer._checkpoint_connector.dump_checkpoint(weights_only=weights_only)
 
 
+def around_dump(trainer: Any, wrapper: Callable[..., Any]) -> None:
+    """Let a Trainer make each checkpoint by ``wrapper(dump, ...)``. No hook runs before or after all others."""
+    connector = trainer._checkpoint_connector
+    patch(connector, dump_checkpoint=functools.partial(wrapper, connector.dump_checkpoint))
+
+
+def explain_failed_restores(explain: Callable[[Any, Any], None]) -> None:
+    """Call ``explain(trainer, checkpoint)`` if weights or optimizers do not fit, so that it can raise a better error.
+
+    The cause may be a missing callback, in which case no hook of this package runs.
+    """
+
+    def explained(connector: Any, restore: Callable[[Any], None]) -> None:
+        try:
+            restore(connector)
+        except (RuntimeError, ValueError):
+            explain(connector.trainer, connector._loaded_checkpoint)
+            raise
+
+    for name in ("restore_model", "restore_optimizers"):
+        setattr(CheckpointConnector, name, functools.partialmethod(explained, getattr(CheckpointConnector, name)))
+
+
 def skip_steps(trainer: Any, steps: int) -> None:
     """Move ``global_step`` and the step of loggers forward; both are read-only properties of the loops' counters."""
     loop = trainer.fit_loop.epoch_loop

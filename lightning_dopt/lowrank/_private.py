@@ -10,7 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
-from torch.utils.hooks import RemovableHandle
+
+_FACTOR_LOADER = -1
+"""The key of that hook. The keys of torch count up from 0."""
 
 
 def has_hooks(layer: nn.Module) -> bool:
@@ -18,16 +20,23 @@ def has_hooks(layer: nn.Module) -> bool:
     return bool(layer._forward_hooks or layer._forward_pre_hooks)
 
 
-def before_loading(module: nn.Module, hook: Callable[..., None]) -> RemovableHandle:
+def before_loading(module: nn.Module, hook: Callable[..., None]) -> None:
     """Call ``hook(module, state_dict, prefix, ...)`` before a module loads its weights. It is public since torch 2.5."""
-    return module._register_load_state_dict_pre_hook(hook, with_module=True)  # type: ignore[no-untyped-call]
+    module._register_load_state_dict_pre_hook(hook, with_module=True)  # type: ignore[no-untyped-call]
+
+
+def set_factor_loader(layer: Any, hook: Callable[..., None] | None) -> None:
+    """Call ``hook(state_dict, prefix, ...)`` before a layer loads its weights, in place of an earlier such hook."""
+    layer._load_state_dict_pre_hooks.pop(_FACTOR_LOADER, None)
+    if hook is not None:
+        layer._load_state_dict_pre_hooks[_FACTOR_LOADER] = hook
 
 
 def remove_our_loading_hooks(module: nn.Module) -> None:
     """Undo :func:`before_loading`. Its handles would not follow a copy of the module."""
     hooks = module._load_state_dict_pre_hooks
     for key, wrapped in list(hooks.items()):
-        hook = getattr(wrapped, "hook", wrapped)
+        hook = getattr(wrapped, "hook", None)
         if getattr(getattr(hook, "func", hook), "__module__", "").startswith(f"{__package__}."):
             del hooks[key]
 
@@ -50,12 +59,12 @@ def after_backward(call: Callable[[], None]) -> None:
 
 
 def with_tensors(layer: nn.Module, state: dict[str, Any], prefix: str) -> nn.Module:
-    """Return a shallow copy of a low-rank layer and its parts, with the tensors of a state dict."""
+    """Return a shallow copy of a low-rank layer and its parts, with those of its tensors that a state dict has."""
     twin = object.__new__(type(layer))
     for name, value in vars(layer).items():
         vars(twin)[name] = copy.copy(value) if type(value) in (dict, OrderedDict, list, set) else value
-    for name, _ in layer.named_parameters(recurse=False):
-        twin._parameters[name] = nn.Parameter(state[prefix + name], requires_grad=False)
+    for name, own in layer.named_parameters(recurse=False):
+        twin._parameters[name] = nn.Parameter(state.get(prefix + name, own), requires_grad=False)
     for name, buffer in layer._buffers.items():
         twin._buffers[name] = state.get(prefix + name, buffer)
     for name, child in layer.named_children():

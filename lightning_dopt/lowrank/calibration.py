@@ -81,13 +81,6 @@ class _Moments:
         self.of_inputs = side < matrix.shape[0]
         self.summed = matrix.weight.new_zeros(side, side, dtype=wide(matrix.weight.dtype))
 
-    def add_call(self, x: Tensor, y: Tensor, bias: Tensor | None) -> None:
-        """Add a call with the features in the last dimension."""
-        if self.of_inputs:
-            self.add(x)
-        else:
-            self.add(y if bias is None else y - bias)
-
     def add(self, features: Tensor) -> None:
         rows = features.detach().reshape(-1, len(self.summed)).to(self.summed.dtype)
         add_matmul(self.summed, rows.T, rows)
@@ -158,8 +151,10 @@ class _Recorder(TorchFunctionMode):
         return result
 
     def _add(self, weight: Tensor, x: Tensor, y: Tensor, bias: Tensor | None) -> None:
-        if id(weight) in self._of:
-            self._of[id(weight)].add_call(x, y, bias)
+        """Add a call with the features in the last dimension."""
+        if moments := self._of.get(id(weight)):
+            output = y if bias is None or moments.of_inputs else y - bias
+            moments.add(x if moments.of_inputs else output)
 
     def _add_attention(self, args: Any, kwargs: Any, y: Tensor) -> None:
         """The products within this function are out of sight. Its last one is square, so it needs no input."""

@@ -5,22 +5,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float
 from lightning_dopt.lowrank.lost_writes import watched
 from lightning_dopt.lowrank.method import Factors, Method, best_factors
 
-_ACTIVATIONS: dict[str, Callable[[Tensor], Tensor]] = {
-    "silu": functional.silu,
-    "gelu": functional.gelu,
-    "relu": functional.relu,
-}
+_ACTIVATIONS = ("silu", "gelu", "relu")
 
 
 class CoLA(Method):
@@ -60,7 +56,7 @@ class CoLALinear(Factors):
 
     def forward(self, x: Tensor) -> Tensor:
         """Map (..., in) to (..., out)."""
-        return functional.linear(_ACTIVATIONS[self.activation](functional.linear(x, self.a)), self.b, self.bias)
+        return functional.linear(getattr(functional, self.activation)(functional.linear(x, self.a)), self.b, self.bias)
 
 
 class SLTrain(Method):
@@ -146,8 +142,14 @@ class SparseLinear(Factors):
         """Map (..., in) to (..., out)."""
         if torch.jit.is_scripting() or torch.jit.is_tracing():  # type: ignore[attr-defined]
             return functional.linear(x, whole_matrix(self.a, self.b, self.values, self.support, self.scale), self.bias)
-        y: Tensor = _SparsePlusLowRank.apply(x, self.a, self.b, self.values, self.support, self.scale)
+        y = self._without_storing_matrix(x)
         return y if self.bias is None else y + self.bias.to(y.dtype)
+
+    @torch.jit.unused
+    def _without_storing_matrix(self, x: Tensor) -> Tensor:
+        """Return ``W x``. The backward pass computes ``W`` again."""
+        parts = (self.a, self.b, self.values, self.support, self.scale)
+        return checkpoint(_times_matrix, x, *parts, use_reentrant=False, preserve_rng_state=False)
 
 
 def whole_matrix(a: Tensor, b: Tensor, values: Tensor, support: Tensor, scale: float) -> Tensor:
@@ -157,24 +159,5 @@ def whole_matrix(a: Tensor, b: Tensor, values: Tensor, support: Tensor, scale: f
     return weight
 
 
-class _SparsePlusLowRank(torch.autograd.Function):
-    """``W x`` without storing ``W`` for the backward pass."""
-
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, a: Tensor, b: Tensor, values: Tensor, support: Tensor, scale: float) -> Tensor:
-        ctx.save_for_backward(x, a, b, values, support)
-        ctx.scale = scale
-        return functional.linear(x, whole_matrix(a, b, values, support, scale))
-
-    @staticmethod
-    @torch.autograd.function.once_differentiable
-    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        x, a, b, values, support = ctx.saved_tensors
-        kind = grad.dtype
-        gx = None
-        if ctx.needs_input_grad[0]:
-            gx = (grad @ whole_matrix(a.to(kind), b.to(kind), values, support, ctx.scale)).to(x.dtype)
-        whole = grad.flatten(0, -2).t() @ x.flatten(0, -2).to(kind)
-        ga = ctx.scale * (b.to(kind).t() @ whole)
-        gb = ctx.scale * (whole @ a.to(kind).t())
-        return gx, ga.to(a.dtype), gb.to(b.dtype), whole.view(-1)[support].to(values.dtype), None, None
+def _times_matrix(x: Tensor, *parts: Any) -> Tensor:
+    return functional.linear(x, whole_matrix(*parts))

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Literal
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from lightning_dopt._utils import user_code
 from lightning_dopt._utils.checks import check_choice
@@ -142,22 +142,18 @@ def _install(model: nn.Module, method: Method, chosen: Sequence[Conversion], by_
     ranks = ranks_of(chosen)
     matrices = {path: Matrix.at(model, path) for path in ranks}
     own = [layer for each in chosen for layer in _own_layers(model, each)]
-    errors = []
+    dense = {path: matrix.as_rows(matrix.weight) for path, matrix in matrices.items() if by_svd and ranks[path]}
     if own:
         method.install(model, own, [ranks[layer.path] for layer in own])
     for layer in own:
-        errors += _finish(model, matrices.pop(layer.path), layer.linear, by_svd)
+        _finish(model, matrices.pop(layer.path), layer.linear)
     for path, matrix in matrices.items():
         if matrix.is_linear:
-            linear = matrix.as_linear()
-            replace_layer(model, path, FactoredLinear(linear, ranks[path]))
-            errors += _finish(model, matrix, linear, by_svd)
-            continue
-        weight = matrix.weight
-        factors = products.factor(matrix, ranks[path])
-        if by_svd:
-            factors.approximate(weight)
-            errors.append(report.relative_error(matrix.weight, weight))
+            replace_layer(model, path, FactoredLinear(matrix.as_linear(), ranks[path]))
+            _finish(model, matrix, matrix.as_linear())
+        else:
+            products.factor(matrix, ranks[path])
+    errors = [_approximate(Matrix.at(model, path), weight) for path, weight in dense.items()]
     for each in chosen:
         _join_blocks(model, method, each | {"init": "svd"} if by_svd else each)
     notes.add_to_save_pretrained(model, conversions)
@@ -180,22 +176,23 @@ def _own_layers(model: nn.Module, conversion: Conversion) -> list[TargetLayer]:
     return layers
 
 
-def _finish(model: nn.Module, matrix: Matrix, linear: nn.Linear, by_svd: bool) -> list[float]:
-    """Give a new layer the start, the mode and the orientation of the one that it has replaced. Return the error of an SVD."""
+def _approximate(matrix: Matrix, weight: Tensor) -> float:
+    """Give a converted layer the factors that are nearest to a matrix, and return their relative error."""
+    matrix.factors.approximate(weight)
+    return report.relative_error(matrix.as_rows(matrix.weight), weight)
+
+
+def _finish(model: nn.Module, matrix: Matrix, linear: nn.Linear) -> None:
+    """Give a new layer the mode and the orientation of the one that it has replaced."""
     new: Any = model.get_submodule(matrix.path)
     if new is linear:
         replace_layer(model, matrix.path, matrix.layer)
-        return []
+        return
     new.train(matrix.layer.training)
-    errors = []
-    if by_svd:
-        new.approximate(linear.weight)
-        errors.append(report.relative_error(new.weight, linear.weight))
     if is_conv1d(matrix.layer):
         new.transposed = True
         if isinstance(new, FirstLinear):
             new.weight = matrix.weight
-    return errors
 
 
 def _join_blocks(model: nn.Module, method: Method, conversion: Conversion) -> None:

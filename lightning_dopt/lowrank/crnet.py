@@ -12,18 +12,8 @@ from torch.utils.checkpoint import checkpoint
 from lightning_dopt._utils.checks import check_choice, check_flag, check_float, check_int
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lowrank.cross_layer import (
-    Carried,
-    CrossLinear,
-    FirstFactors,
-    FirstLinear,
-    Frame,
-    Outputs,
-    offer_in_backward,
-    receive,
-    run,
-    send,
-)
+from lightning_dopt.lowrank import cross_layer
+from lightning_dopt.lowrank.cross_layer import Carried, CrossLinear, FirstFactors, FirstLinear, Frame, Outputs
 from lightning_dopt.lowrank.method import Method
 from lightning_dopt.lowrank.recompute import Replay, Tape, checkpoints
 
@@ -156,27 +146,29 @@ class CrossBlock(nn.Module):
         carried = None
         if not self.is_first:
             inputs = [value for value in (*args, *kwargs.values()) if isinstance(value, Tensor)]
-            carried = receive(self, inputs[0] if inputs else None, keep=True)
+            carried = cross_layer.receive(self, inputs[0] if inputs else None, keep=True)
         frame = Frame(None if carried is None else carried.outputs)
-        out = run(frame, self.block, *args, **kwargs)
+        out = cross_layer.run(frame, self.block, *args, **kwargs)
         if torch.is_grad_enabled() and not torch.compiler.is_compiling():
-            offer_in_backward(self, carried, frame, out)
+            cross_layer.offer_in_backward(self, carried, frame, out)
         return self._send(out, frame.outgoing)
 
     def _send(self, out: Any, outputs: Outputs, tape: Tape | None = None) -> Any:
-        send(self, out, None if self.is_last else Carried(self, outputs, tape))
+        cross_layer.send(self, out, None if self.is_last else Carried(self, outputs, tape))
         return out
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _recomputed(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        mode, hidden = self.method.recompute, _hidden(args, kwargs)
+        mode = self.method.recompute
+        place = _place_of_hidden(args, kwargs)
+        hidden = args[0] if args else kwargs[place]
         _check_arguments(hidden, args, kwargs, mode)
         packed: list[type] = []
 
         def call(x: Tensor) -> Tensor:
             # A block of transformers that checkpoints itself would be computed a third time.
             with patched(self.block, gradient_checkpointing=False):
-                out = self.block(x, *args[1:], **kwargs) if args else self.block(**{**kwargs, _key(kwargs): x})
+                out = self.block(x, *args[1:], **kwargs) if args else self.block(**{**kwargs, place: x})
             if isinstance(out, Tensor):
                 return out
             if len(out) != 1:
@@ -184,7 +176,7 @@ class CrossBlock(nn.Module):
             packed.append(type(out))
             return out[0]
 
-        carried = receive(self, hidden, keep=False) if self.index else None
+        carried = cross_layer.receive(self, hidden, keep=False) if self.index else None
         follows = 0 if carried is None else carried.block.index + 1
         if mode != "checkpoint" and (
             follows != self.index or not set(carried.outputs if carried else ()) <= set(self.names)
@@ -210,7 +202,7 @@ def _checkpointed(call: Callable[[Tensor], Tensor], hidden: Tensor, incoming: Ou
 
     def again(x: Tensor, *before: Tensor) -> tuple[Tensor, ...]:
         frame = Frame(None if incoming is None else dict(zip(given, before, strict=True)))
-        out = run(frame, call, x)
+        out = cross_layer.run(frame, call, x)
         names[:] = frame.outgoing
         return (out, *frame.outgoing.values())
 
@@ -218,20 +210,12 @@ def _checkpointed(call: Callable[[Tensor], Tensor], hidden: Tensor, incoming: Ou
     return out, dict(zip(names, outputs, strict=True))
 
 
-def _key(kwargs: dict[str, Any]) -> str:
-    for name, value in kwargs.items():
+def _place_of_hidden(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """The hidden state is the first argument, or the first tensor among keyword arguments."""
+    for place, value in enumerate(args[:1]) if args else kwargs.items():
         if isinstance(value, Tensor):
-            return name
+            return place
     raise RefusalError("CRNet: blocks must get a tensor, the hidden state, as their first argument")
-
-
-def _hidden(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Tensor:
-    """The hidden state: the first argument, or the first tensor among keyword arguments."""
-    if args:
-        if not isinstance(args[0], Tensor):
-            raise RefusalError("CRNet: blocks must get a tensor, the hidden state, as their first argument")
-        return args[0]
-    return kwargs[_key(kwargs)]
 
 
 def _check_arguments(hidden: Tensor, args: tuple[Any, ...], kwargs: dict[str, Any], recompute: str) -> None:

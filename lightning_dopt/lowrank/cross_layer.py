@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from lightning_dopt._utils import user_code
-from lightning_dopt._utils.tensors import tensors
+from lightning_dopt._utils.tensors import tensors, wide
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank import _private
 from lightning_dopt.lowrank.method import Factors
@@ -319,7 +319,7 @@ class CrossLinear(Factors):
         super().__init__(linear, rank)
         self.name, self.epsilon = name, epsilon
         self.first_beta = beta
-        start = torch.full((1,), beta, device=linear.weight.device, dtype=_at_least_single(linear.weight.dtype))
+        start = torch.full((1,), beta, device=linear.weight.device, dtype=wide(linear.weight.dtype))
         if learn_beta:
             self.beta = nn.Parameter(start)
         else:
@@ -328,7 +328,7 @@ class CrossLinear(Factors):
     def _apply(self, fn: Callable[..., Any], recurse: bool = True) -> CrossLinear:
         super()._apply(fn, recurse)  # type: ignore[no-untyped-call]
         if not self.is_sharded:
-            self.beta.data = self.beta.data.to(_at_least_single(self.beta.dtype))
+            self.beta.data = self.beta.data.to(wide(self.beta.dtype))
         return self
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -380,10 +380,6 @@ class CrossLinear(Factors):
         y = self.step(product, before)
         frame.record(self.name, y)
         return y
-
-
-def _at_least_single(dtype: torch.dtype) -> torch.dtype:
-    return torch.float32 if dtype.is_floating_point and dtype.itemsize < 4 else dtype
 
 
 class KnownProduct(torch.autograd.Function):

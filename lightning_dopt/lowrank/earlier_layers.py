@@ -110,7 +110,6 @@ def _has_layers(saved: Shapes, listed: Sequence[Conversion]) -> bool:
     plain = {without_wrappers(joined(each["blocks"], name)) for each in listed for name in each["plain"]}
     ranks = {without_wrappers(path): rank for path, rank in ranks_of(listed).items() if rank}
     # Without any factors, only the wrapper of CR-Net's single dense block tells such weights from those of a dense model.
-    is_converted = bool(found) or any(
-        name.startswith(f"{each['blocks']}.0.block.") for each in listed for name in saved
-    )
+    wrappers = tuple(f"{each['blocks']}.0.block." for each in listed)
+    is_converted = bool(found) or any(name.startswith(wrappers) for name in saved)
     return is_converted and found == ranks and linked.isdisjoint(plain)

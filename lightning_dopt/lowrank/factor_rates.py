@@ -65,9 +65,8 @@ def check_groups(factors: Iterable[Tensor], optimizers: Sequence[Optimizer]) -> 
     """Refuse optimizers in which factors could not get a group of their own."""
     chosen = set(map(id, factors))
     for optimizer in optimizers:
-        if any(
-            id(weight) in chosen for group in optimizer.param_groups if _FROM not in group for weight in group["params"]
-        ):
+        others = [group for group in optimizer.param_groups if _FROM not in group]
+        if any(id(weight) in chosen for group in others for weight in group["params"]):
             raise RefusalError(
                 f"LowRank(factor_lr=...): {type(optimizer).__name__} must get the factors and a learning rate in its constructor; "
                 "or remove factor_lr, and give the weights named *.a and *.b a group"

@@ -134,7 +134,7 @@ class GrassLinear(nn.Module):
 
     def add_change(self, matrix: Tensor) -> Tensor:
         """Add the scaled change to a matrix, in place."""
-        return matrix.index_add_(int(self.tall), self.rows, self.change, alpha=self.scale)
+        return matrix.index_add_(int(self.tall), self.rows, self.change.to(matrix.dtype), alpha=self.scale)
 
     @property
     def weight(self) -> Tensor:

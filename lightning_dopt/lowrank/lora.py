@@ -44,11 +44,9 @@ class LoRA(Method):
 
     def serves(self, matrix: Matrix) -> bool:
         """See :meth:`Method.serves`; also convolutions."""
-        is_padded_by_zeros = getattr(matrix.layer, "padding_mode", None) == "zeros"
-        is_plain_convolution = (
-            type(matrix.layer) is nn.Conv2d and is_padded_by_zeros and set(matrix.layer.dilation) == {1}
-        )
-        return matrix.is_linear or isinstance(matrix.layer, nn.Linear) or is_plain_convolution
+        layer = matrix.layer
+        is_plain_convolution = type(layer) is nn.Conv2d and layer.padding_mode == "zeros" and set(layer.dilation) == {1}
+        return matrix.is_linear or isinstance(layer, nn.Linear) or is_plain_convolution
 
     def cost(self, linear: nn.Linear, rank: int, first: bool) -> int:
         """See :meth:`Method.cost`; the frozen weight counts."""
@@ -56,10 +54,13 @@ class LoRA(Method):
 
     def install(self, model: nn.Module, layers: Sequence[TargetLayer], ranks: Sequence[int]) -> None:
         """See :meth:`Method.install`."""
-        peft = _peft()
+        try:
+            import peft
+        except ModuleNotFoundError as error:
+            raise ModuleNotFoundError("LoRA needs the library peft: pip install peft") from error
         trained = {id(p) for p in model.parameters() if p.requires_grad}
         config = peft.LoraConfig(
-            lora_alpha=self.alpha,
+            lora_alpha=self.alpha,  # type: ignore[arg-type]
             lora_dropout=self.dropout,
             # In a list, a name would also select each longer path that ends with it.
             target_modules="|".join(re.escape(layer.path) for layer in layers),
@@ -168,16 +169,5 @@ def _prune(state: dict[str, Any], keep: float) -> None:
 
 def lora_layers(model: nn.Module) -> dict[str, Any]:
     """The layers created by ``peft``, by name; recognized by their methods, so that peft need not be imported."""
-    return {
-        path: m
-        for path, m in model.named_modules()
-        if hasattr(type(m), "reset_lora_parameters") and hasattr(m, "merge")
-    }
-
-
-def _peft() -> Any:
-    try:
-        import peft
-    except ModuleNotFoundError as error:
-        raise ModuleNotFoundError("LoRA needs the library peft: pip install peft") from error
-    return peft
+    parts = model.named_modules()
+    return {path: m for path, m in parts if hasattr(type(m), "reset_lora_parameters") and hasattr(m, "merge")}

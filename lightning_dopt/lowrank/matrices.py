@@ -119,9 +119,8 @@ def matrices(model: nn.Module) -> Iterator[Matrix]:
 def with_computed_weight(model: nn.Module) -> Iterator[str]:
     """Yield the names of the linear layers and convolutions in which ``weight`` is no parameter."""
     for path, layer in model.named_modules():
-        if isinstance(layer, (nn.Linear, *CONVOLUTIONS)) and "weight" not in dict(
-            layer.named_parameters(recurse=False)
-        ):
+        own = dict(layer.named_parameters(recurse=False))
+        if isinstance(layer, (nn.Linear, *CONVOLUTIONS)) and "weight" not in own:
             yield path
 
 
@@ -136,9 +135,8 @@ def obstacles(model: nn.Module) -> dict[int, str]:
     for matrix in matrices(model):
         weight = matrix.weight
         if not weight.requires_grad:
-            found[id(weight)] = (
-                "is frozen; do without adapters that freeze it, or call lowrank.convert before you freeze it"
-            )
+            remedy = "do without the adapters" if adapted else "call lowrank.convert first, and freeze it after that"
+            found[id(weight)] = f"is frozen; {remedy}"
         elif matrix.path.startswith(adapted):
             found[id(weight)] = "belongs to peft; use either adapters or a low-rank conversion"
         elif uses[id(weight)] > 1:

@@ -6,22 +6,24 @@ The factors hold only as long as nobody changes the matrices that were made of t
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from typing import Any
 
 from torch import Tensor, nn
 
-from lightning_dopt.compress._precision import full_precision
+from lightning_dopt._utils import user_code
 from lightning_dopt.engine.equal import digests
-from lightning_dopt.lowrank import _private, in_checkpoints, notes
+from lightning_dopt.lowrank import _private, forms, in_checkpoints, notes
 from lightning_dopt.lowrank.convert import conversions, convert_as
 from lightning_dopt.lowrank.merging import low_rank_layers, make_dense
+from lightning_dopt.lowrank.method import replace_layer
 
 KEY = "lightning_dopt.low_rank_factors"
 """The entry with the factors in the checkpoint of a merged model."""
+BY_HOOK = "edited_by_hook"
+"""Marks that entry if a hook has changed the dense weights. A fit resumes from the factors, and all else takes those weights."""
 _ATTRIBUTE = "_low_rank_factors"
-_OF_TORCH = frozenset(vars(nn.Module()))
+OF_TORCH = frozenset(vars(nn.Module()))
 
 
 def is_whole(model: nn.Module) -> bool:
@@ -35,10 +37,13 @@ def is_merged(model: nn.Module) -> bool:
 
 
 def merge(model: nn.Module) -> None:
-    """Give a converted model its dense layers."""
+    """Give a converted model its dense layers, which also load factors."""
     made = conversions(model)
     before = model.state_dict(keep_vars=True)
+    loaders = {path: forms.FactorLoader(layer) for path, layer in low_rank_layers(model).items()}
     _make_plain(model)
+    for path, loader in loaders.items():
+        _private.set_factor_loader(model.get_submodule(path), loader)
     after = model.state_dict(keep_vars=True)
     products = [name for name in after if name not in before]
     vars(model)[_ATTRIBUTE] = {
@@ -58,9 +63,8 @@ def _make_plain(model: nn.Module) -> None:
 def _kept(model: nn.Module) -> dict[str, Any] | None:
     kept: dict[str, Any] = vars(model)[_ATTRIBUTE]
     state = model.state_dict()
-    if not kept["digests"].keys() <= state.keys():
-        return None
-    return kept if digests(state[name] for name in kept["digests"]) == list(kept["digests"].values()) else None
+    now = digests(state[name] for name in kept["digests"] if name in state)
+    return kept if now == list(kept["digests"].values()) else None
 
 
 def forget(model: nn.Module) -> None:
@@ -84,27 +88,30 @@ def unmerge(model: nn.Module) -> bool:
     return True
 
 
-@contextmanager
-def saving(model: nn.Module) -> Iterator[None]:
-    """Within the block, a merged model has its factors, as strategies expect. Then it has the same dense layers as before."""
+def show_factors(stack: ExitStack, model: nn.Module) -> None:
+    """Give a merged model its factors, as strategies expect. When the stack is closed, it has the same dense layers as before."""
     if not is_merged(model) or _kept(model) is None:
-        yield
         return
-    with ExitStack() as stack:
-        for part in model.modules():
-            own = {name: copy.copy(value) if name in _OF_TORCH else value for name, value in vars(part).items()}
-            stack.callback(_restore, part, type(part), own)
-        for weight in model.parameters():
-            stack.callback(weight.requires_grad_, weight.requires_grad)
-        unmerge(model)
-        notes.add_to_save_pretrained(model, conversions, merge_checkpoint)
-        yield
+    for part in model.modules():
+        own = {name: copy.copy(value) if name in OF_TORCH else value for name, value in vars(part).items()}
+        stack.callback(_restore, part, type(part), own)
+    for weight in model.parameters():
+        stack.callback(weight.requires_grad_, weight.requires_grad)
+    unmerge(model)
+    notes.add_to_save_pretrained(model, conversions, merge_checkpoint)
 
 
 def _restore(part: nn.Module, kind: type, attributes: dict[str, Any]) -> None:
     part.__class__ = kind
     vars(part).clear()
     vars(part).update(attributes)
+
+
+def show_dense_layers(stack: ExitStack, model: nn.Module, state: dict[str, Any]) -> None:
+    """Let dense twins stand in for the low-rank layers of a model, until the stack is closed. They prefer a state's tensors."""
+    for path, layer in low_rank_layers(model).items():
+        replace_layer(model, path, forms.dense_twin(layer, state, f"{path}."))
+        stack.callback(replace_layer, model, path, layer)
 
 
 def merge_checkpoint(model: nn.Module, checkpoint: dict[str, Any]) -> dict[str, Any]:
@@ -118,26 +125,18 @@ def merge_checkpoint(model: nn.Module, checkpoint: dict[str, Any]) -> dict[str, 
         first, weight = next(layer.named_parameters())
         if prefix + first not in state and type(weight) is nn.Parameter:  # a hook has renamed or dropped it
             prefix = names.get(weight.data_ptr(), prefix).removesuffix(first)
-        before = layer.state_dict(prefix=prefix)
-        if not before.keys() <= state.keys():
-            continue
-        holder = nn.Sequential(_private.with_tensors(layer, state, prefix))
-        with full_precision(weight.device):
-            make_dense(holder)
-        after = holder[0].state_dict(prefix=prefix)
-        factors |= {name: state.pop(name) for name in before if name not in after}
-        # The device may have no room for the dense model.
-        products |= {name: value.cpu() for name, value in after.items() if name not in before}
+        own_factors, own_products = forms.multiply(layer, state, prefix)
+        factors |= own_factors
+        products |= own_products
+        if not own_products and f"{path}.weight" not in state:
+            user_code.warn(f"LowRank: a hook has dropped or renamed factors, so the checkpoint has no dense {path}")
     if products:
-        state.update(products)
         checkpoint[KEY] = {"factors": factors, "products": list(products), "digests": digests(products.values())}
         checkpoint[KEY]["types"] = [str(each.dtype) for each in factors.values()]
-        if "hyper_parameters" in checkpoint:
-            checkpoint["hyper_parameters"] = _with_dense_networks(checkpoint["hyper_parameters"], model)
     return checkpoint
 
 
-def _with_dense_networks(value: Any, model: nn.Module) -> Any:
+def with_dense_networks(value: Any, model: nn.Module) -> Any:
     """Copy any object, and merge the parts of a model in it. The model's tensors are shared."""
     attributes = [each for part in model.modules() for each in vars(part).values() if isinstance(each, Tensor)]
     copies: dict[int, Any] = {id(each): each for each in (*model.parameters(), *model.buffers(), *attributes)}
@@ -153,9 +152,10 @@ def is_edited(checkpoint: dict[str, Any]) -> bool:
     kept = checkpoint.get(KEY, {})
     # Files of 0.6.0 have no hashes, and a plugin may have cast all tensors alike.
     if "digests" not in kept or kept["types"] != [str(each.dtype) for each in kept["factors"].values()]:
-        return False
-    state = checkpoint["state_dict"]
-    return bool(digests(state[name] for name in kept["products"] if name in state) != kept["digests"])
+        return BY_HOOK in kept
+    products = map(checkpoint["state_dict"].get, kept["products"])
+    plain = [each for each in products if isinstance(each, Tensor) and each.is_floating_point() and not each.is_sparse]
+    return bool(digests(plain) != kept["digests"])
 
 
 def unmerge_checkpoint(checkpoint: Any) -> bool:

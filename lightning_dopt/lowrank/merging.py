@@ -35,43 +35,40 @@ def merge(model: nn.Module) -> nn.Module:
         if isinstance(module, Factors) and not hasattr(type(module), "weight"):
             raise RefusalError(f"merge: {path} is a {type(module).__name__}, which is not equivalent to one matrix")
     # A conversion may have found nothing to shrink.
-    is_converted = any(RECORD in vars(module) for module in model.modules())
-    if not (make_dense(model) or is_converted):
+    if not (low_rank_layers(model) or any(RECORD in vars(module) for module in model.modules())):
         raise RefusalError(f"merge: {type(model).__name__} has no low-rank layers")
+    make_dense(model)
     return model
 
 
 def low_rank_layers(model: nn.Module) -> dict[str, nn.Module]:
-    """Return the layers that have factors in place of a weight, under all their paths."""
+    """Return the layers that have factors in place of a weight, under all their paths, without those that lie in another."""
     kinds = (Factors, GrassLinear, *map(type, lora_layers(model).values()))
     parts = model.named_modules(remove_duplicate=False)
-    return {path: part for path, part in parts if isinstance(part, kinds) or products.factored(part)}
+    found = {path: part for path, part in parts if isinstance(part, kinds) or products.factored(part)}
+    inside = tuple(f"{path}." for path in found)
+    return {path: layer for path, layer in found.items() if not path.startswith(inside)}
 
 
 @torch.no_grad()
-def make_dense(model: nn.Module) -> bool:
-    """Give a model its dense layers, and return whether it had others. One that equals no matrix only gets the right shape."""
-    adapted = lora_layers(model)
-    for path, layer in adapted.items():
+def make_dense(model: nn.Module) -> None:
+    """Give a model its dense layers. One that equals no matrix only gets the right shape."""
+    for path, layer in lora_layers(model).items():
         base = layer.get_base_layer()
         base.weight = nn.Parameter(base.weight.clone())  # the caller may keep the frozen one
         layer.merge()
         replace_layer(model, path, base.requires_grad_())
-    has_changed = bool(adapted)
     # Inner modules come first, since their paths lead through the wrappers of blocks.
     for path, module in reversed(list(model.named_modules())):
         if isinstance(module, Factors | GrassLinear | FirstLinear):
             replace_layer(model, path, _dense(module))
-            has_changed = True
         elif products.factored(module):
             products.multiply_out(module)
-            has_changed = True
         elif isinstance(module, CrossBlock):
             replace_layer(model, path, module.block)
         if vars(module).pop(RECORD, {}).get("frozen"):
             module.requires_grad_(False)
         notes.remove_from(module)
-    return has_changed
 
 
 def _dense(module: Any) -> nn.Module:

@@ -89,15 +89,15 @@ class _Scripted:
         return self.in_proj_weight_factors()  # type: ignore[attr-defined]
 
 
-def factor(matrix: Matrix, rank: int) -> WeightFactors:
-    """Replace a weight by factors, and return them."""
+def factor(matrix: Matrix, rank: int) -> None:
+    """Replace a weight by factors."""
     layer = matrix.layer
     factors = WeightFactors(matrix, rank)
+    _private.set_factor_loader(layer, None)
     delattr(layer, matrix.parameter)
     layer.add_module(f"{matrix.parameter}_factors", factors)
     base: type = getattr(layer, "dense_class", type(layer))
     layer.__class__ = _with_products(base, (*factored(layer), matrix.parameter))
-    return factors
 
 
 def factored(layer: nn.Module) -> tuple[str, ...]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, Literal, NamedTuple
@@ -48,7 +49,7 @@ def given(rank: Any, layers: Sequence[TargetLayer], depth: int) -> list[int]:
     Raises:
         ValueError: a rank out of range, a list of another length than ``depth``, or a layer without a matching pattern.
     """
-    return [_checked(_chosen(rank, layer), rank, layer, depth) for layer in layers]
+    return [_checked(rank, layer, depth) for layer in layers]
 
 
 def check_patterns(rank: Any, names: Sequence[str]) -> None:
@@ -73,21 +74,16 @@ def largest(value: Any) -> int:
     return max([1, *(int(each) for each in values if isinstance(each, int | float) and float(each).is_integer())])
 
 
-def _chosen(rank: Any, layer: TargetLayer) -> Any:
+def _checked(rank: Any, layer: TargetLayer, depth: int) -> int:
     value = for_name(rank, layer.name)
     if value is None:
         raise RefusalError(f"convert(rank={rank!r}): has no pattern for {layer.name!r}")
-    return value
-
-
-def _checked(value: Any, rank: Any, layer: TargetLayer, depth: int) -> int:
     if isinstance(value, (list, tuple)):
         if len(value) != depth:
             raise RefusalError(f"convert(rank={rank!r}): needs one rank for each of the {depth} low-rank blocks")
         value = value[layer.place]
-    elif (
-        isinstance(value, float) and value > 1 and value.is_integer()
-    ):  # YAML parsers may turn {a: 64, b: 0.25} into floats
+    # YAML parsers may turn {a: 64, b: 0.25} into floats.
+    elif isinstance(value, float) and value > 1 and value.is_integer():
         value = int(value)
     elif isinstance(value, float):
         if not 0 < value <= 1:
@@ -134,13 +130,10 @@ def affordable(
     def ranks(r: int) -> list[int]:
         return [min(layer.full, max(1, round(r * w))) for layer, w in zip(layers, weights, strict=True)]
 
-    low, high = 1, 2 * max(layer.full for layer in layers)
-    if total(ranks(low)) > allowed:
-        raise RefusalError(f"convert(budget={budget!r}): even ranks of 1 need {total(ranks(low))} parameters")
-    while low < high:
-        middle = (low + high + 1) // 2
-        low, high = (middle, high) if total(ranks(middle)) <= allowed else (low, middle - 1)
-    return ranks(low)
+    candidates = range(1, 2 * max(layer.full for layer in layers) + 1)
+    if best := bisect_right(candidates, allowed, key=lambda r: total(ranks(r))):
+        return ranks(best)
+    raise RefusalError(f"convert(budget={budget!r}): even ranks of 1 need {total(ranks(1))} parameters")
 
 
 def _weight(profile: str, place: int, depth: int) -> float:

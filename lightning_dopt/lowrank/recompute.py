@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -26,7 +27,10 @@ from torch import Tensor, nn
 
 from lightning_dopt._utils import user_code
 from lightning_dopt._utils.random import forked_random, random_state, set_random_state
+from lightning_dopt._utils.tensors import map_tensors, tensors
 from lightning_dopt.lowrank.cross_layer import CrossLinear, Frame, Outputs, run
+
+_PLACEHOLDER = torch.empty(0, device="meta")
 
 
 def checkpoints(count: int, segment: int) -> list[int]:
@@ -67,11 +71,8 @@ class Tape:
         self.layers: list[dict[str, CrossLinear]] = []
         self.products: list[Outputs] = []
 
-    def end(self) -> None:
-        """Clear the state after the last block."""
-        self.start, self.layers, self.products = {}, [], []
 
-
+@dataclass(eq=False)
 class Replay:
     """Runs one call of one block, and repeats it in the backward pass.
 
@@ -85,20 +86,16 @@ class Replay:
         call: Calls the block with an input and its other arguments.
     """
 
-    def __init__(
-        self,
-        block: nn.Module,
-        layers: dict[str, CrossLinear],
-        index: int,
-        stored: list[int],
-        mode: str,
-        tolerance: float,
-        call: Callable[[Tensor], Any],
-    ) -> None:
-        self.layers, self.index, self.mode, self.tolerance, self.call = layers, index, mode, tolerance, call
-        self.ends_segment, self.last = index in stored, index == stored[-1]
-        self.after_stored = index - 1 in stored
-        self.parameters = [p for p in block.parameters() if p.requires_grad]
+    block: nn.Module
+    layers: dict[str, CrossLinear]
+    index: int
+    stored: list[int]
+    mode: str
+    tolerance: float
+    call: Callable[[Tensor], Any]
+
+    def __post_init__(self) -> None:
+        self.parameters = [p for p in self.block.parameters() if p.requires_grad]
         self.names: list[str] = []
 
     def __call__(self, hidden: Tensor, incoming: Outputs, tape: Tape) -> tuple[Tensor, Outputs]:
@@ -133,27 +130,19 @@ class Replay:
 class SavedContext:
     """Saves random states and autocast settings, so that a replay draws the same dropout and computes in the same dtypes."""
 
-    def __init__(self, hidden: Tensor) -> None:
-        kinds = ("cpu",) if hidden.device.type in ("cpu", "meta") else ("cpu", hidden.device.type)
-        self.autocast = [
-            (k, torch.is_autocast_enabled(k), torch.get_autocast_dtype(k), torch.is_autocast_cache_enabled())
-            for k in kinds
-        ]
-        self.device = hidden.device
-        self.random = random_state(self.device)
-
-    def run(self, function: Callable[[], Any]) -> Any:
-        """Call a function with the saved states, and restore the current ones afterwards."""
-        with forked_random(self.device), self.settings():
-            set_random_state(self.random, self.device)
-            return function()
+    def __init__(self, device: torch.device) -> None:
+        kinds = {"cpu", device.type} - {"meta"}
+        self.autocast = [torch.autocast(kind, enabled=torch.is_autocast_enabled(kind)) for kind in kinds]
+        self.device = device
+        self.random = random_state(device)
 
     @contextmanager
-    def settings(self) -> Iterator[None]:
-        """Enter the saved autocast settings."""
-        with ExitStack() as stack:
-            for kind, on, dtype, cached in self.autocast:
-                stack.enter_context(torch.autocast(kind, dtype=dtype, enabled=on, cache_enabled=cached))
+    def restored(self) -> Iterator[None]:
+        """Within the block, the saved states hold."""
+        with forked_random(self.device), ExitStack() as stack:
+            set_random_state(self.random, self.device)
+            for setting in self.autocast:
+                stack.enter_context(setting)
             yield
 
 
@@ -163,7 +152,7 @@ class _Replayed(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, replay: Replay, tape: Tape, names: list[str], hidden: Tensor, *rest: Tensor) -> Any:
         before = dict(zip(names, rest, strict=False))
-        ctx.context = SavedContext(hidden)
+        ctx.context = SavedContext(hidden.device)
         frame = Frame(before, keep=True)
         out = run(frame, replay.call, hidden)
         assert frame.products is not None
@@ -172,41 +161,42 @@ class _Replayed(torch.autograd.Function):
         replay.names = list(frame.outgoing)
         ctx.replay, ctx.tape, ctx.names, ctx.outgoing = replay, tape, names, list(frame.outgoing)
         ctx.set_materialize_grads(False)
-        keep = _Keep(ctx)
-        keep.add("hidden", [hidden])
-        keep.add("products", frame.products)
-        if replay.after_stored:
-            keep.add("before", before)
-        if replay.ends_segment:
+        kept: dict[str, Any] = {"hidden": hidden, "products": frame.products}
+        if replay.index - 1 in replay.stored:
+            kept["before"] = before
+        if replay.index in replay.stored:
+            is_last = replay.index == replay.stored[-1]
             ctx.inverse = replay.use_inverse(tape)
             ctx.segment = tape.layers
             if ctx.inverse:
-                keep.add("outputs", frame.outgoing if replay.last else {})
+                kept["outputs"] = frame.outgoing if is_last else {}
             else:
-                keep.add("start", tape.start)
-                for k, products in enumerate(tape.products[:-1]):
-                    keep.add(f"products{k}", products)
-            tape.end() if replay.last else tape.begin(frame.outgoing)
-        keep.save()
+                kept["start"] = tape.start
+                kept["segment"] = tape.products[:-1]
+            tape.begin({} if is_last else frame.outgoing)
+        # Saved-tensor hooks and version checks apply only to what is saved in this way.
+        ctx.save_for_backward(*tensors(kept))
+        ctx.layout = map_tensors(kept, lambda _: _PLACEHOLDER)
         return (out, *frame.outgoing.values())
 
     @staticmethod
     @torch.autograd.function.once_differentiable
     def backward(ctx: Any, *grads: Tensor | None) -> tuple[Any, ...]:
         replay, tape = ctx.replay, ctx.tape
-        kept = _Keep.restore(ctx)
-        with ctx.context.settings():
+        saved = iter(ctx.saved_tensors)
+        kept = map_tensors(ctx.layout, lambda _: next(saved))
+        with ctx.context.restored():
             before = _recovered(ctx, kept)
         tape.outputs = {k: y for k, y in tape.outputs.items() if k < replay.index - 1}
         tape.outputs[replay.index - 1] = before
         if replay.index == 1:
             tape.outputs = {}
 
-        hidden = kept["hidden"][0].detach().requires_grad_(ctx.needs_input_grad[3])
+        hidden = kept["hidden"].detach().requires_grad_(ctx.needs_input_grad[3])
         entering = {name: before[name].detach().requires_grad_() for name in ctx.names}
         frame = Frame(entering, known=kept["products"])
-        with torch.enable_grad():
-            out = ctx.context.run(lambda: run(frame, replay.call, hidden))
+        with torch.enable_grad(), ctx.context.restored():
+            out = run(frame, replay.call, hidden)
             root = _WithGradients.apply(grads, out, *(frame.outgoing[name] for name in ctx.outgoing))
         # Only the graph keeps the outputs now, and frees each as soon as it has been used.
         del out
@@ -237,7 +227,7 @@ def _recovered(ctx: Any, kept: dict[str, Any]) -> Outputs:
         RuntimeError: the backward pass did not run through the next block.
     """
     replay, tape = ctx.replay, ctx.tape
-    if replay.ends_segment and not ctx.inverse:
+    if replay.index in replay.stored and not ctx.inverse:
         return _forward(ctx, kept)
     if "before" in kept:
         return dict(kept["before"])
@@ -257,35 +247,6 @@ def _forward(ctx: Any, kept: dict[str, Any]) -> Outputs:
     y: Outputs = kept["start"]
     ctx.tape.outputs = {first: y}
     for k, layers in enumerate(ctx.segment[:-1]):
-        y = {n: layers[n].step(kept[f"products{k}"][n], y[n]) for n in layers if n in y}
+        y = {n: layers[n].step(kept["segment"][k][n], y[n]) for n in layers if n in y}
         ctx.tape.outputs[first + k + 1] = y
     return dict(y)
-
-
-class _Keep:
-    """Named tensors in ``save_for_backward``, so that saved-tensor hooks and version checks apply to them."""
-
-    def __init__(self, ctx: Any) -> None:
-        self.ctx = ctx
-        self.tensors: list[Tensor] = []
-        self.plan: list[tuple[str, list[str] | int]] = []
-
-    def add(self, name: str, tensors: Outputs | list[Tensor]) -> None:
-        self.tensors += tensors.values() if isinstance(tensors, dict) else tensors
-        self.plan.append((name, list(tensors) if isinstance(tensors, dict) else len(tensors)))
-
-    def save(self) -> None:
-        self.ctx.save_for_backward(*self.tensors)
-        self.ctx.plan = self.plan
-
-    @staticmethod
-    def restore(ctx: Any) -> dict[str, Any]:
-        """Return the saved tensors by name."""
-        tensors = iter(ctx.saved_tensors)
-        found: dict[str, Any] = {}
-        for name, keys in ctx.plan:
-            if isinstance(keys, int):
-                found[name] = [next(tensors) for _ in range(keys)]
-            else:
-                found[name] = {key: next(tensors) for key in keys}
-        return found

@@ -9,17 +9,39 @@ from torch import Tensor, nn
 
 from lightning_dopt._utils import user_code
 from lightning_dopt._utils.products import matmul
+from lightning_dopt._utils.tensors import wide
+from lightning_dopt.lowrank import forms
 from lightning_dopt.lowrank.cola_sltrain import SLTrain
 from lightning_dopt.lowrank.diagonal import Diagonal
 from lightning_dopt.lowrank.matrices import Matrix
 from lightning_dopt.lowrank.method import RECORD, Factored, Method
 from lightning_dopt.lowrank.registry import from_data
 
-METHODS = (Factored, Diagonal, SLTrain)
 EXACT = 0.02
 """The relative error up to which factors equal a matrix. It leaves room for weights that were stored in 16 bits."""
 _ROUNDING = 1e-4
+"""An error that the rounding of float32 explains, so that no further search can help."""
 _HOPELESS = 0.25
+"""A matrix that the quick search misses by more has another form, and is not worth the slow search."""
+_CLEAR_GAIN = 0.5
+"""The share of its error that a matrix keeps with a support that it really has. Chance takes far less away."""
+_ROOM_FOR_CHANCE = 8
+"""That holds only if the factors leave so many degrees of freedom for each element of the support."""
+_PROGRESS = 0.97
+"""A search ends with the first turn that keeps a larger share of the error. Further turns would gain little."""
+
+_SLOW_TURNS = 40
+_COOLING = 0.87
+"""Each slow turn lowers its thresholds by this factor. They end at 0.4 % of their start, which is well below :data:`EXACT`."""
+_ELEMENT_THRESHOLD = 0.7
+"""The threshold for elements, against that for singular values over the root of the longer side. Robust PCA takes 1.
+A little less favors the support, since values that the factors have absorbed do not come back."""
+
+_SAMPLED_ROWS = 512
+_FRESH_KURTOSIS = 3.2
+"""Normal elements have 3, and uniform ones 1.8. A support that has more than a few percent of a matrix's energy gives more."""
+_FRESH_OVERLAP = 1.02
+"""The overlap of rows, against that of independent ones. Each rank that saves weights gives more than 1; the rest is for chance."""
 
 
 class Recovered(NamedTuple):
@@ -32,28 +54,51 @@ class Recovered(NamedTuple):
     error: float
 
 
+class _Search(NamedTuple):
+    """An unknown support of ``size`` elements, with equally many in each of so many ``groups`` of rows."""
+
+    groups: int
+    size: int
+
+    def largest(self, matrix: Tensor) -> Tensor:
+        """Return the flat positions of the largest elements, one from each group in turn."""
+        grouped = matrix.view(self.groups, -1)
+        columns = grouped.abs().topk(self.size // self.groups).indices.sort().values
+        starts = torch.arange(0, matrix.numel(), grouped.shape[1], device="cpu")
+        return (columns.T + starts).flatten()
+
+
 def recover(
     weight: Tensor, conversion: dict[str, Any], name: str, support: Tensor | None = None, limit: float = EXACT
 ) -> Recovered | None:
-    """Return a matrix in the form that a conversion gives a layer, if it has that form. ``support`` is tried first."""
+    """Return a matrix in the form that a conversion gives a layer, if it has that form.
+
+    Args:
+        weight: The matrix, with a row for each output.
+        conversion: That of the layer's stack.
+        name: The name of the layer there.
+        support: Positions to try before a search.
+        limit: The largest relative error.
+    """
     method = from_data(conversion["method"])
     rank = conversion["layers"][name]
-    if not rank or not isinstance(method, METHODS) or is_blank(weight):
+    if not rank or not isinstance(method, Factored | Diagonal | SLTrain) or is_blank(weight) or _is_fresh(weight):
         return None
-    matrix = weight.detach().to("cpu", torch.promote_types(weight.dtype, torch.float32)).contiguous()
+    matrix = weight.detach().to("cpu", wide(weight.dtype)).contiguous()
+    found = _fit(matrix, rank, matrix.new_zeros(0).long() if support is None else support.cpu())
+
     outputs, inputs = matrix.shape[-2:]
     linear = nn.Linear(inputs, outputs, device="meta")
     count = method.cost(linear, rank, False) - Method().cost(linear, rank, False)
-    found = _fit(matrix, rank, matrix.new_zeros(0).long() if support is None else support.cpu())
     if count and name not in conversion["plain"] and found.error > _ROUNDING:
-        # An edited matrix is known by the gain of its support, unless it is so small that chance gains as much.
-        if 8 * count <= (outputs - rank) * (inputs - rank):
-            limit = max(limit, found.error / 2)
-        groups = outputs if isinstance(method, Diagonal) else 1
-        searched = _fit(matrix, rank, (groups, count))
+        # An edited matrix is not exact, and is known by the gain of its support.
+        if _ROOM_FOR_CHANCE * count <= (outputs - rank) * (inputs - rank):
+            limit = max(limit, _CLEAR_GAIN * found.error)
+        search = _Search(outputs if isinstance(method, Diagonal) else 1, count)
+        searched = _fit(matrix, rank, search)
         if _ROUNDING < searched.error < _HOPELESS:
-            searched = _fit(matrix, rank, (groups, count), soft_rounds=40)
-        if support is None or searched.error < found.error / 2:
+            searched = _fit(matrix, rank, search, _SLOW_TURNS)
+        if support is None or searched.error < _CLEAR_GAIN * found.error:
             found = searched
     return found if found.error <= limit else None
 
@@ -63,33 +108,46 @@ def is_blank(weight: Tensor) -> bool:
     return weight.is_meta or bool(((weight == 0) | (weight == weight.max())).all()) or not weight.isfinite().all()
 
 
-def _fit(matrix: Tensor, rank: int, support: Tensor | tuple[int, int], soft_rounds: int = 0) -> Recovered:
-    """Fit factors and values in turn. ``support`` has positions, or the numbers of row groups and of positions to search."""
+def _is_fresh(weight: Tensor) -> bool:
+    """Return whether some rows of a matrix look like a random initialization, with independent or orthogonal rows.
+
+    Factors would make the rows overlap, and a support would give them outliers.
+    """
+    rows = weight.detach().flatten(0, -2)[: min(_SAMPLED_ROWS, weight.shape[-2])].to("cpu", torch.float32)
+    rows = rows / rows.norm()
+    kurtosis = rows.numel() * rows.pow(4).sum()
+    overlap = matmul(rows, rows.T).square().sum()
+    of_independent_rows = sum(rows.shape) / rows.numel()
+    return bool(kurtosis < _FRESH_KURTOSIS and overlap < _FRESH_OVERLAP * of_independent_rows)
+
+
+def _fit(matrix: Tensor, rank: int, support: Tensor | _Search, slow_turns: int = 0) -> Recovered:
+    """Fit the factors and the values on the support in turn."""
     a = matrix.new_empty(rank, matrix.shape[-1]).normal_(generator=torch.Generator())
     residual = matrix
-    # As in robust PCA, falling thresholds keep the factors from absorbing single large elements.
-    for turn in range(soft_rounds):
-        level = 0.87**turn * float(matrix.norm()) / rank**0.5
-        rest = matrix - nn.functional.softshrink(residual, 0.7 * level / max(matrix.shape) ** 0.5)
-        b = torch.linalg.qr(matmul(rest, a.mT)).Q
-        left, values, a = torch.linalg.svd(matmul(b.mT, rest), full_matrices=False)
-        residual = matrix - matmul(matmul(b, left) * values**3 / (values**2 + level**2), a)
+    for turn in range(slow_turns):
+        threshold = _COOLING**turn * float(matrix.norm()) / rank**0.5
+        a, residual = _shrink(matrix, a, residual, threshold)
     before = torch.inf
     while True:
-        places = support if isinstance(support, Tensor) else _largest(residual, *support)
+        places = support if isinstance(support, Tensor) else support.largest(residual)
         rest = matrix.flatten().index_add(0, places, -residual.take(places)).view_as(matrix)
         b = torch.linalg.qr(matmul(rest, torch.linalg.qr(a.mT).Q)).Q
         a = matmul(b.mT, rest)
         residual = matrix - matmul(b, a)
         error = float(residual.flatten().index_fill(0, places, 0).norm() / matrix.norm())
-        if not error < 0.97 * before:
+        if not error < _PROGRESS * before:  # also ends at NaN
             return Recovered(b, a, residual.take(places), places, error)
         before = error
 
 
-def _largest(matrix: Tensor, groups: int, count: int) -> Tensor:
-    columns = matrix.view(groups, -1).abs().topk(count // groups).indices.sort().values
-    return (columns.T + torch.arange(0, matrix.numel(), matrix.numel() // groups, device="cpu")).flatten()
+def _shrink(matrix: Tensor, a: Tensor, residual: Tensor, threshold: float) -> tuple[Tensor, Tensor]:
+    """Return ``a`` and the residual after a turn of robust PCA, in which the factors cannot absorb single large elements."""
+    rest = matrix - nn.functional.softshrink(residual, _ELEMENT_THRESHOLD * threshold / max(matrix.shape) ** 0.5)
+    b = torch.linalg.qr(matmul(rest, a.mT)).Q
+    left, values, a = torch.linalg.svd(matmul(b.mT, rest), full_matrices=False)
+    shrunk = values**3 / (values**2 + threshold**2)
+    return a, matrix - matmul(matmul(b, left) * shrunk, a)
 
 
 @torch.no_grad()
@@ -99,7 +157,9 @@ def assign(layer: Any, found: Recovered) -> None:
         user_code.warn_on_first_rank(f"LowRank: a merged matrix has changed; its factors miss it by {found.error:.0%}")
     present = torch.cat([layer.b, layer.a.mT], -2).to(found.a)
     layer.approximate(matmul(found.b, found.a).to(layer.a.device))
-    left, _, right = torch.linalg.svd(matmul(torch.cat([layer.b.mT, layer.a], -1).to(present), present))
+    # The best rotation is the solution of the orthogonal Procrustes problem.
+    new = torch.cat([layer.b.mT, layer.a], -1).to(present)
+    left, _, right = torch.linalg.svd(matmul(new, present))
     rotation = matmul(left, right)
     layer.b.copy_(matmul(layer.b.to(rotation), rotation))
     layer.a.copy_(matmul(rotation.mT, layer.a.to(rotation)))
@@ -111,15 +171,15 @@ def assign(layer: Any, found: Recovered) -> None:
 def load_merged(stack: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
     """Before a converted stack loads a state dict, replace the merged matrices in that by factors."""
     conversion = vars(stack).get(RECORD, {"layers": {}})
-    for name, rank in conversion["layers"].items():
-        key = prefix + name if prefix + name in state else f"{prefix}{name}.weight"
-        if not rank or key not in state:
-            continue
+    for name in filter(conversion["layers"].get, conversion["layers"]):
         matrix = Matrix.at(stack, name)
         layer = matrix.factors
-        weight = matrix.as_rows(state[key])
-        if state[key].shape != matrix.weight.shape:
+        forms.mend_positions(layer, state, f"{prefix}{name}.")
+        key = prefix + name if prefix + name in state else f"{prefix}{name}.weight"
+        # A layer is dense while the hooks of a checkpoint run.
+        if key not in state or isinstance(matrix.weight, nn.Parameter) or state[key].shape != matrix.weight.shape:
             continue
+        weight = matrix.as_rows(state[key])
         if from_data(conversion["method"]).keeps_weights:
             _load_as_frozen(layer, state, f"{prefix}{name}.", weight)
         elif found := recover(weight, conversion, name, getattr(layer, "support", None)):
@@ -127,6 +187,8 @@ def load_merged(stack: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -
             del state[key]
             own = layer.state_dict(prefix=f"{prefix}{name}." if layer is matrix.layer else f"{key}_factors.")
             state.update({each: value for each, value in own.items() if not each.endswith(".bias")})
+        else:
+            user_code.warn(f"LowRank: {key} is not loaded, since no factors give it; load it before the conversion")
 
 
 def _load_as_frozen(layer: nn.Module, state: dict[str, Any], prefix: str, weight: Tensor) -> None:

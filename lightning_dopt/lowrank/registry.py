@@ -13,16 +13,8 @@ from lightning_dopt.lowrank.grass import Grass
 from lightning_dopt.lowrank.lora import LoRA, ReLoRA
 from lightning_dopt.lowrank.method import Factored, Method
 
-METHODS: dict[str, type[Method]] = {
-    "crnet": CRNet,
-    "factored": Factored,
-    "diagonal": Diagonal,
-    "cola": CoLA,
-    "sltrain": SLTrain,
-    "lora": LoRA,
-    "relora": ReLoRA,
-    "grass": Grass,
-}
+_CLASSES = (CRNet, Factored, Diagonal, CoLA, SLTrain, LoRA, ReLoRA, Grass)
+METHODS: dict[str, type[Method]] = {kind.__name__.lower(): kind for kind in _CLASSES}
 
 
 def method(method: str | Method) -> Method:

@@ -18,6 +18,7 @@ from lightning_dopt.lowrank.matrices import Matrix
 from lightning_dopt.lowrank.method import Factors, Method
 from lightning_dopt.lowrank.products import WeightFactors
 
+Layout = tuple[tuple[str, int], ...]
 TRAINED = 1.3
 """The largest singular value of a matrix, against that of random entries of its size, from which on it looks trained."""
 FAR = 0.25
@@ -73,9 +74,10 @@ def count(weights: Iterable[nn.Parameter]) -> int:
     return sum(weight.numel() for weight in weights if not nn.parameter.is_lazy(weight))
 
 
-def layout(module: nn.Module) -> tuple[tuple[str, int], ...]:
-    """Return the names and sizes of a module's weights."""
-    return tuple((name, count([weight])) for name, weight in module.named_parameters())
+def layouts(model: nn.Module) -> dict[str, Layout]:
+    """Return the names and sizes of the weights in each part of a model."""
+    parts = model.named_modules()
+    return {path: tuple((name, count([each])) for name, each in part.named_parameters()) for path, part in parts}
 
 
 def summary(model: nn.Module, before: int, made: Sequence[Conversion], method: Method, init: str, kept: int) -> str:

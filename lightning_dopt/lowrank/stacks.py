@@ -131,10 +131,7 @@ def is_one_of_many(block: nn.Module, name: str) -> bool:
     parts = name.split(".")
     for end in range(1, len(parts)):
         inner = block.get_submodule(".".join(parts[:end]))
-        if (
-            isinstance(inner, nn.ModuleList | nn.ModuleDict)
-            and len(inner) > 1
-            and _has_equal_blocks(stack_at("", inner))
-        ):
+        has_several = isinstance(inner, nn.ModuleList | nn.ModuleDict) and len(inner) > 1
+        if has_several and _has_equal_blocks(stack_at("", inner)):
             return True
     return False

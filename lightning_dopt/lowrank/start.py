@@ -11,7 +11,9 @@ from lightning_dopt.lowrank.convert import apply
 from lightning_dopt.lowrank.matrices import Matrix, joined
 
 _PROBES = 3
-"""A stack was not merged if so many of its first layers were not."""
+"""A stack was not merged if so many of its first layers were not. A single one may have been edited or still be zero."""
+_ANY_ERROR = 1.0
+"""The limit for trained weights that a start from scratch would discard: any approximation keeps more of them."""
 
 
 class Start:
@@ -22,32 +24,44 @@ class Start:
         chosen: The conversions of a request.
         from_scratch: Whether that request discards the weights.
         was_merged: Whether the model is known to have had factors.
+
+    Attributes:
+        chosen: The conversion of each stack, and of each of its copies.
+        recovered: The factors that were found, by the path of their layer.
     """
 
     def __init__(self, model: nn.Module, chosen: list[Conversion], from_scratch: bool, was_merged: bool) -> None:
         self._model = model
         self._originals: dict[str, str] = {}
+        """The stack that each copy follows."""
         self.recovered: dict[str, recovery.Recovered] = {}
         self.chosen = {each["blocks"]: each for each in chosen}
-        layouts = {path: report.layout(part) for path, part in model.named_modules()}
-        is_pretrained = report.look_trained([Matrix.at(model, path) for path in ranks_of(chosen)])
+        layouts = report.layouts(model)
         for each in chosen:
             stack = each["blocks"]
             if stack in self._originals:
                 continue
-            is_trained = is_pretrained or report.look_trained([Matrix.at(model, path) for path in ranks_of([each])])
-            found = self._recover(each, stack, 1.0 if was_merged and from_scratch and is_trained else recovery.EXACT)
+            taken = {stack, *self._originals, *self._originals.values()}
+            alike = [path for path, layout in layouts.items() if layout == layouts[stack] and path not in taken]
+            # Looking at the weights takes a while, so it is done only if the answer matters.
+            is_trained = bool(was_merged or alike) and (self._look_trained(chosen) or self._look_trained([each]))
+            limit = _ANY_ERROR if was_merged and from_scratch and is_trained else recovery.EXACT
+            found = self._recover(each, stack, limit)
             self.recovered |= found
             # The copy of a pretrained network may be a reference, as in distillation, and must keep what it knows.
             may_add = bool(found) or (from_scratch and not is_trained)
-            for path, layout in layouts.items():
-                is_taken = path in (stack, *self._originals, *self._originals.values())
-                if layout == layouts[stack] and not is_taken and (may_add or path in self.chosen):
+            for path in alike:
+                if may_add or path in self.chosen:
                     self._follow(each, path, len(found))
 
+    def _look_trained(self, conversions: list[Conversion]) -> bool:
+        return report.look_trained([Matrix.at(self._model, path) for path in ranks_of(conversions)])
+
     def _recover(self, conversion: Conversion, original: str, limit: float) -> dict[str, recovery.Recovered]:
+        """Return the factors in the matrices of a stack. A copy tries the support of its ``original`` first."""
         found = {}
-        for count, name in enumerate(filter(conversion["layers"].get, conversion["layers"]), 1):
+        names = [name for name, rank in conversion["layers"].items() if rank]
+        for count, name in enumerate(names, 1):
             matrix = Matrix.at(self._model, joined(conversion["blocks"], name))
             support = getattr(self.recovered.get(joined(original, name)), "support", None)
             if factors := recovery.recover(matrix.as_rows(matrix.weight), conversion, name, support, limit):
@@ -58,14 +72,18 @@ class Start:
 
     def _follow(self, original: Conversion, path: str, merged_layers: int) -> None:
         """Convert a module like a stack if it equals that, or if both were merged: a trained teacher lags behind."""
-        stacks = self._model.get_submodule(original["blocks"]), self._model.get_submodule(path)
-        own = original | {"blocks": path, "frozen": not any(each.requires_grad for each in stacks[1].parameters())}
-        pairs = [[Matrix.at(stack, name) for stack in stacks] for name in own["layers"]]
-        taken = ranks_of([each for other, each in self.chosen.items() if other != path])
-        if taken.keys() & ranks_of([own]) or any(_private.has_hooks(copy.layer) for _, copy in pairs):
+        stack = self._model.get_submodule(original["blocks"])
+        twin = self._model.get_submodule(path)
+        own = original | {"blocks": path, "frozen": not any(each.requires_grad for each in twin.parameters())}
+        pairs = [(Matrix.at(stack, name), Matrix.at(twin, name)) for name in own["layers"]]
+
+        of_others = ranks_of([each for other, each in self.chosen.items() if other != path])
+        is_taken = bool(of_others.keys() & ranks_of([own]))
+        has_hooks = any(_private.has_hooks(copy.layer) for _, copy in pairs)
+        is_blank = all(recovery.is_blank(first.weight) or copy.weight.is_meta for first, copy in pairs)
+        if is_taken or has_hooks or is_blank:
             return
-        if all(recovery.is_blank(first.weight) or copy.weight.is_meta for first, copy in pairs):
-            return
+
         if merged_layers:
             found = self._recover(own, original["blocks"], recovery.EXACT)
             if len(found) < merged_layers:
@@ -79,15 +97,16 @@ class Start:
     def convert(self, request: Request, chosen: list[Conversion], init: str) -> list[float]:
         """Make conversions as :func:`~lightning_dopt.lowrank.convert.apply` does, with the start that was found."""
         model = self._model
-        dense = {path: set(model.get_submodule(path).state_dict()) for path in self._originals}
+        dense_names = {path: set(model.get_submodule(path).state_dict()) for path in self._originals}
         errors = apply(model, request, chosen, init)
+        # A copy starts from the factors of its original, so it comes after that.
         for each in sorted(chosen, key=lambda each: each["blocks"] in self._originals):
             stack = each["blocks"]
             if each["layers"] != self.chosen.get(stack, {}).get("layers"):
                 continue  # the weights of an earlier release follow
             if stack in self._originals:
                 state = model.get_submodule(self._originals[stack]).state_dict()
-                factors = {name: value for name, value in state.items() if name not in dense[stack]}
+                factors = {name: value for name, value in state.items() if name not in dense_names[stack]}
                 model.get_submodule(stack).load_state_dict(factors, strict=False)
             for path in self.recovered.keys() & ranks_of([each]):
                 recovery.assign(Matrix.at(model, path).factors, self.recovered[path])

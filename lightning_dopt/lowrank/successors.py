@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.tensors import leaves
-from lightning_dopt.lowrank.matrices import without_wrappers
+from lightning_dopt.lowrank.matrices import Matrix
 
 
 class Successors:
@@ -17,39 +18,32 @@ class Successors:
 
     Args:
         model: The model before its conversion.
+        ranks: The rank of each layer that will be converted, by its path.
     """
 
-    def __init__(self, model: nn.Module) -> None:
-        self._dense = {without_wrappers(name): weakref.ref(weight) for name, weight in model.named_parameters()}
+    def __init__(self, model: nn.Module, ranks: dict[str, int]) -> None:
+        self._dense = {path: weakref.ref(Matrix.at(model, path).weight) for path, rank in ranks.items() if rank}
         self._new: dict[str, dict[str, nn.Parameter]] = {}
-        self._kept: set[int] = set()
+        self._names: dict[int, str] = {}
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Weak references cannot be pickled with their callback.
-        return Successors, (nn.Module(),)
+        return Successors, (nn.Module(), {})
 
     def find(self, model: nn.Module) -> None:
         """Look at the model after its conversion."""
-        before = {id(reference()) for reference in self._dense.values()}
-        self._kept = {id(weight) for weight in model.parameters()}
-        for name, weight in model.named_parameters():
-            if weight.requires_grad and id(weight) not in before:
-                self._new.setdefault(self._predecessor(name), {})[name] = weight
-        self._dense = {name: reference for name, reference in self._dense.items() if name in self._new}
+        self._names = {id(weight): name for name, weight in model.named_parameters()}
+        for path in self._dense:
+            own = [each for name, each in Matrix.at(model, path).factors.named_parameters() if "bias" not in name]
+            self._new[path] = {self._names[id(each)]: each for each in own if each.requires_grad}
 
-    def _predecessor(self, name: str) -> str:
-        path = without_wrappers(name)
-        while path := path.rpartition(".")[0]:
-            for candidate in (f"{path}.weight", path.removesuffix("_factors")):
-                if candidate in self._dense:
-                    return candidate
-        return ""
-
-    def put_into(self, made: Any) -> None:
-        """Update the optimizers without state in a result of ``configure_optimizers``."""
+    def configure_optimizers(self, configure: Callable[[], Any]) -> Any:
+        """Call the module's method of this name, and update the optimizers without state that it returns."""
+        made = configure()
         for optimizer in leaves(made):
             if isinstance(optimizer, Optimizer) and not optimizer.state:
                 self._update(optimizer)
+        return made
 
     def _update(self, optimizer: Optimizer) -> None:
         held = {id(weight) for group in optimizer.param_groups for weight in group["params"]}
@@ -65,7 +59,7 @@ class Successors:
             entries = []
             for name, weight in zip(names, group["params"], strict=True):
                 # LoRA keeps the weight, and freezes it.
-                if id(weight) not in new_of or id(weight) in self._kept:
+                if id(weight) not in new_of or id(weight) in self._names:
                     entries.append((name, weight))
                 entries += new_of.get(id(weight), {}).items()
             group["params"][:] = [weight for _, weight in entries]

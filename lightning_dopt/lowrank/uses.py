@@ -8,6 +8,7 @@ from __future__ import annotations
 import dis
 import functools
 import inspect
+import re
 from collections.abc import Iterator
 from types import CodeType
 
@@ -15,19 +16,7 @@ from torch import nn
 
 from lightning_dopt.lowrank.matrices import Matrix
 
-_BEFORE_TRAINING = (
-    "init",
-    "reset",
-    "load",
-    "tie",
-    "resize",
-    "prune",
-    "fuse",
-    "reparam",
-    "deploy",
-    "setup",
-    "configure",
-)
+_BEFORE_TRAINING = re.compile("init|reset|load|tie|resize|prune|fuse|reparam|deploy|setup|configure")
 """Parts of the names of methods that build or rebuild a model."""
 
 
@@ -51,7 +40,7 @@ def _read_by(kind: type) -> frozenset[str]:
     found: set[str] = set()
     for base in kind.__mro__:
         for title, member in vars(base).items():
-            if inspect.isfunction(member) and not any(part in title for part in _BEFORE_TRAINING):
+            if inspect.isfunction(member) and not _BEFORE_TRAINING.search(title):
                 found.update(_read_in(getattr(inspect.unwrap(member), "__code__", member.__code__)))
     return frozenset(found)
 

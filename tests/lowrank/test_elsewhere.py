@@ -8,6 +8,7 @@ from torch.testing import assert_close
 from lightning_dopt import lowrank
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.export import export_checkpoint
+from tests.lowrank.habits import NETS, Hooked, InHook
 from tests.lowrank.models import Net, Teacher, narrow_data, shrinking
 from tests.support.device_tools import DEVICE, MARKS, device_ranks
 from tests.support.hosted_scripts import hosted
@@ -77,3 +78,20 @@ def test_hosted_machines_with_different_seeds_share_one_diagonal(tmp_path):
     assert_close(first, second)
     export_checkpoint(tmp_path / "objects", tmp_path / "out")
     assert_close(lowrank.load(tmp_path / "out", Regressor(Net)).net(X), first)
+
+
+def with_a_hook(machine):
+    module = Hooked(InHook("diagonal", "plain", "module", "trained only", "load_from_checkpoint"))
+    saver = ModelCheckpoint("saved", monitor="val_loss")
+    made = machine.trainer([LowRank(3, "diagonal"), saver], max_steps=24, enable_checkpointing=True)
+    made.fit(module, regression(64), regression(8))
+    best = Hooked.load_from_checkpoint(saver.best_model_path, habit=module.habit)
+    assert_close(best.net(X), LowRank.load(Hooked(module.habit), saver.best_model_path).net(X))
+    return module.net(X).detach()
+
+
+def test_the_hook_of_a_hosted_machine_sees_dense_names(tmp_path):
+    first, second = (outcome.result for outcome in hosted(with_a_hook, tmp_path))
+    assert_close(first, second)
+    export_checkpoint(tmp_path / "objects", tmp_path / "out")
+    assert_close(lowrank.load(tmp_path / "out", Regressor(NETS["plain"])).net(X), first)

@@ -96,7 +96,7 @@ def test_sltrain_keeps_no_dense_matrix_for_backward():
     kept: list[int] = []
     with torch.autograd.graph.saved_tensors_hooks(lambda t: kept.append(t.numel()) or t, lambda t: t):
         layer(X)
-    assert sorted(kept) == sorted([X.numel(), 14, 10, 7, 7])
+    assert sorted(filter(None, kept)) == sorted([X.numel(), 14, 10, 7, 7])  # old torch also keeps an empty tensor
 
 
 def test_sltrain_trains_within_its_budget():

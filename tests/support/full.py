@@ -48,3 +48,9 @@ def strided(cases: Sequence[Any], stride: int) -> Sequence[Any]:
     if FULL:
         return cases
     return cases[TURN % min(stride, len(cases)) :: stride]
+
+
+def drawn_seeds(few: int, total: int = 200) -> Sequence[int]:
+    """Return a few seeds, and others in each :data:`TURN`; with ``DRAWS=N`` the first N, and with ``FULL=1`` all."""
+    count = int(os.environ.get("DRAWS", total * FULL))
+    return range(count) or [(TURN * few + k) % total for k in range(few)]

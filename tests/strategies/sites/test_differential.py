@@ -1,23 +1,16 @@
 """Drawn scripts mean the same in a hosted run as under DDP, or a warning names the cause. ``DRAWS=200`` tries so many."""
 
-import os
 from statistics import mean
 
 import pytest
 import torch
 
 from tests.support.drawn_scripts import EPOCHS, LR, SIZE, Script
-from tests.support.full import FULL, TURN
+from tests.support.full import drawn_seeds
 from tests.support.hosted_scripts import ddp, findings, hosted
 from tests.support.virtual_sites import files, records
 
 pytestmark = pytest.mark.slow
-ALL_DRAWS, FEW_DRAWS = 200, 6
-
-
-def seeds():
-    count = int(os.environ.get("DRAWS", ALL_DRAWS * FULL))
-    return range(count) or [(TURN * FEW_DRAWS + k) % ALL_DRAWS for k in range(FEW_DRAWS)]
 
 
 def coverage(results):
@@ -41,7 +34,7 @@ def weight_of_second_machine(folder):
     return mean(weights[next(index for index, weight in enumerate(weights) if weight) :])
 
 
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", drawn_seeds(6))
 def test_a_drawn_script_means_what_it_means_under_ddp(tmp_path, seed):
     script = Script.drawn(seed)
     print(script)
