@@ -14,7 +14,10 @@ from typing_extensions import override
 from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.findings import Findings
 from lightning_dopt.engine.lines import WeightSample, values
-from lightning_dopt.engine.writes import Writes
+from lightning_dopt.engine.writes import ROUTINE, Writes
+
+_FIRST = 0.5
+"""The size of a write, in optimizer steps, if no earlier change suggests a constraint. So undoing one step counts."""
 
 
 class Rollbacks(Writes, Carried):
@@ -48,7 +51,7 @@ class Rollbacks(Writes, Carried):
         self._in_update = False
         self._has_updated = False
         """Whether an optimizer has ever announced its update. Until then, the module may update its weights by hand."""
-        self._last_write: tuple[int, set[str]] = (-2, set())
+        self._last_write: tuple[int, set[str]] = (-ROUTINE - 1, set())
         self.is_fresh = False
         """Whether it has looked since the last update."""
         self.looks_early = False
@@ -71,8 +74,16 @@ class Rollbacks(Writes, Carried):
             self._quiet_steps = 0
         self.compare()
         written, self.written = self.written, False
-        # Without the size of a step, a clamp would count as a write.
-        return written if self._steps else False
+        # Without the size of a step, only the version counters tell a write from a clamp.
+        return written if self._steps else written is True
+
+    @override
+    def _limit(self, step: Tensor, sudden: bool) -> Tensor:
+        if sudden:
+            return super()._limit(step, sudden)
+        if self._last_change is None:
+            return _FIRST * step
+        return torch.where(self._last_change > 0, super()._limit(step, sudden), _FIRST * step)
 
     def _act(self, step: int, before: WeightSample, now: WeightSample, written: list[float]) -> None:
         if not written[0]:
@@ -80,7 +91,10 @@ class Rollbacks(Writes, Carried):
         names = self._changed(before, now)
         last_step, last_names = self._last_write
         self._last_write = (step, names)
-        if step - last_step <= 1:
+        if step - last_step > ROUTINE:
+            # A single write suggests no constraint.
+            self._last_change = None
+        elif step - last_step <= 1:
             # Weights that are written in each step are trained in this way.
             names = names - last_names
         self._forget(names)
@@ -112,14 +126,24 @@ class Rollbacks(Writes, Carried):
         trial = copy.copy(self)
         is_written = not self._in_update and trial._take_finding()
         names = trial._changed(self._last, trial._last) if is_written else set()
-        positions = [position for position, name in enumerate(self._names) if name in names]
-        return {"positions": positions, "quiet_steps": self._quiet_steps}
+        last_change = None if self._last_change is None else float(self._last_change)
+        return {
+            "positions": [position for position, name in enumerate(self._names) if name in names],
+            "quiet_steps": self._quiet_steps,
+            "last_change": last_change,
+            "last_write": self._last_write[0],
+        }
 
     @override
     def load(self, engine_state: dict[str, Any]) -> None:
-        # The checkpoint replaces the weights, too.
+        # The checkpoint has replaced the weights, too.
         self._last = None
         state = engine_state.get(self.key)
-        if state is not None:
-            self._quiet_steps = state["quiet_steps"]
-            self._forget({self._names[position] for position in state["positions"]})
+        if state is None:
+            return
+        _, sample = self._take()
+        self._quiet_steps = state["quiet_steps"]
+        self._last_write = (state["last_write"], set())
+        if state["last_change"] is not None:
+            self._last_change = torch.full((), state["last_change"], device=values(sample).device)
+        self._forget({self._names[position] for position in state["positions"]})

@@ -86,17 +86,17 @@ class Writes:
     def _judge(self, change: Tensor, sudden: bool) -> None:
         """Note a write if a change of the sample is too large. All values stay tensors, so that no device is waited for."""
         assert self._last is not None
+        step_sizes = [_distance(before, after) for before, after in self._steps]
+        step = reduce(torch.maximum, step_sizes) if step_sizes else change.new_zeros(())
         # A change from NaN is a write, which `change > limit` would miss. One to NaN is for the checks of the syncs to report.
-        is_large = ~(change <= self._limit(change, sudden))
+        is_large = ~(change <= self._limit(step, sudden))
         is_finite = torch.linalg.vector_norm(values(self._last), math.inf) < math.inf
         self.written = (is_large & is_finite) | self.written
         previous = 0.0 if self._last_change is None else self._last_change
         self._last_change = torch.where(change > 0, change, previous)
 
-    def _limit(self, change: Tensor, sudden: bool) -> Tensor:
-        """Return the largest change that is not a write."""
-        step_sizes = [_distance(before, after) for before, after in self._steps]
-        step = reduce(torch.maximum, step_sizes) if step_sizes else change.new_zeros(())
+    def _limit(self, step: Tensor, sudden: bool) -> Tensor:
+        """Return the largest change that is not a write, given the size of a step."""
         if sudden:
             return SUDDEN * step
         limit = ONCE * step

@@ -17,12 +17,12 @@ from tests.support.trainer_tools import flat, on_ranks, trainer
 from tests.sweeps.harness import CRASHES, WORKS, WRONG
 
 SEEDS = 200
-BATCHES, STEPS = 16, 32
-LR = 0.003
+BATCHES, STEPS = 14, 28
+LR = 0.006
 SCORES = {"cats": 0.25, "dogs": 0.75}
-LOST_STEPS = 8
+LOST_STEPS = 6
 """A harmed run may be so many steps behind. A write costs rounds of four steps their messages and their momentum."""
-TOLERANCE = 1.15
+TOLERANCE = 1.1
 """The factor by which its loss may then exceed that of the unharmed run."""
 TIMEOUT = 200
 
@@ -33,7 +33,7 @@ def low_rung(rank, **options):
 
 METHODS = {
     "slow_link": lambda: dopt.SlowLinkStrategy(4),
-    "pooled": lambda: dopt.PooledStrategy(2),
+    "pooled": lambda: dopt.PooledStrategy(2, lr=2 * LR),
     "fast_gossip": lambda: "fast_gossip",
     "fast_gossip in quarters": lambda: dopt.GossipStrategy(
         codec="rounded", outer_step=True, sync_every=4, offload=True
@@ -44,17 +44,17 @@ METHODS = {
 }
 CHOICES = {
     "method": list(METHODS),
-    "layout": 4 * ["1x2"] + 3 * ["2x1"] + ["2x2"],
+    "layout": 8 * ["1x2"] + 7 * ["2x1"] + ["2x2"],
     "loop": ["automatic", "automatic", "manual"],
     "harm": ["none", "clipped spike", "skipped spike", "skipped nan", "rollback", "rollback through data"],
-    "at": range(4, 11),
-    "lasts": range(3, 9),
+    "at": range(4, 10),
+    "lasts": range(3, 8),
     "hook": ["on_train_batch_start", "on_train_batch_end"],
     "reads": ["nothing", "callback_metrics", "logged_metrics", "progress_bar_metrics"],
     "stops": [None, None, 0, 1],
     "swaps": [False, True],
     "shuffles_names": [False, True],
-    "saves": range(6, 28),
+    "saves": range(6, 24),
 }
 
 
