@@ -9,7 +9,7 @@ import pytest
 PACKAGE = Path(__file__).parents[1] / "lightning_dopt"
 
 
-@pytest.mark.parametrize("folder", ["engine"])
+@pytest.mark.parametrize("folder", ["engine", "strategies/base", "strategies/replica"])
 def test_the_index_of_a_folder_names_each_of_its_modules(folder):
     path = PACKAGE / folder
     modules = {file.stem for file in path.glob("*.py")} | {file.parent.name for file in path.glob("*/__init__.py")}

@@ -74,8 +74,8 @@ class Rollbacks(Writes, Carried):
             self._quiet_steps = 0
         self.compare()
         written, self.written = self.written, False
-        # Without the size of a step, only the version counters tell a write from a clamp.
-        return written if self._steps else written is True
+        # Without the size of a step, a clamp would count as a write.
+        return written if self._steps else False
 
     @override
     def _limit(self, step: Tensor, sudden: bool) -> Tensor:
@@ -141,9 +141,8 @@ class Rollbacks(Writes, Carried):
         state = engine_state.get(self.key)
         if state is None:
             return
-        _, sample = self._take()
         self._quiet_steps = state["quiet_steps"]
         self._last_write = (state["last_write"], set())
         if state["last_change"] is not None:
-            self._last_change = torch.full((), state["last_change"], device=values(sample).device)
+            self._last_change = torch.full((), state["last_change"], device=self._parameters[0].device)
         self._forget({self._names[position] for position in state["positions"]})

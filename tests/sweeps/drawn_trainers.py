@@ -90,6 +90,12 @@ class Script:
         return self.harm.startswith("rollback")
 
     @property
+    def resumes_exactly(self):
+        """Rounds restart at once for a write before the first step of a resumed run, and otherwise at the next agreement."""
+        writes_first = self.rolls_back and self.hook == "on_train_batch_start" and self.saves == self.at + self.lasts
+        return not (writes_first and self.method in ("slow_link", "pooled"))
+
+    @property
     def unharmed(self):
         """The script with the same training and nothing else, which many seeds share."""
         return Script(self.method, self.layout, "automatic", "none", 0, 0, "", "nothing", None, False, False, 0)
@@ -311,11 +317,14 @@ class OwnTrial:
                 yield "a value that was read is not the mean of its step"
         if any(scores != SCORES for rank in whole for scores in rank["scores"]):
             yield "values of a validation are mixed up"
-        if not torch.equal(whole[0]["final"], resumed[0]["final"]):
+        if script.resumes_exactly and not torch.equal(whole[0]["final"], resumed[0]["final"]):
             yield "the resumed run differs"
         if script.harm != "none":
             useful = STEPS - script.lasts * script.rolls_back
-            loss, wanted = _loss(whole, STEPS), _loss(_unharmed[script.unharmed], useful - LOST_STEPS)
+            loss, wanted = (
+                max(_loss(whole, STEPS), _loss(resumed, STEPS)),
+                _loss(_unharmed[script.unharmed], useful - LOST_STEPS),
+            )
             if not loss <= TOLERANCE * wanted:
                 yield f"its loss is {loss:.3g}, and {wanted:.3g} without the harm"
 

@@ -9,6 +9,7 @@ TITLES = {
     "trainer_features": "callbacks, precisions and tuner of Lightning",
     "manual_optimization": "patterns of manual optimization, on two nodes of two",
     "drawn_modules": "drawn modules, with a lossless codec and resumed",
+    "drawn_trainers": "drawn scripts that read, stop, skip and roll back, under lossy names",
     "schedulers": "schedulers of torch and timm",
     "optimizers": "optimizers of torch, timm and transformers",
     "layers": "layers of `torch.nn`",

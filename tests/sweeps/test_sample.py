@@ -53,3 +53,11 @@ def test_a_refusal_needs_advice_that_works():
     advices = [{}, {"gossip": ("without", {})}, {"gossip": ("without", {"before": lambda *_: None})}]
     verdicts = [Trial(Case(before=refuse, advice=advice)).verdict("gossip")[0] for advice in advices]
     assert verdicts == [CRASHES, CRASHES, REFUSED]
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("number", range(3))
+def test_a_few_drawn_scripts_in_each_run(number):
+    names = list(lists.cases("drawn_trainers"))
+    verdict, reason = lists.trial("drawn_trainers", names[(3 * TURN + number) % len(names)]).verdict("lossy")
+    assert verdict == WORKS, reason

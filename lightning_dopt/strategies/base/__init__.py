@@ -10,13 +10,21 @@ Terms:
 * A **write** is a change of the weights by the user's code, outside the optimizer.
 * A **collective** function must be called on all ranks, in the same order.
 
-Modules:
+Modules, by their job:
 
-* ``strategy`` has the base class. ``collectives`` joins it to ``DDPStrategy``, and ``whole`` extends it for spread models.
-* ``driver`` runs a step, with ``loop``, ``optimizers``, ``two_passes``, ``written`` and ``meter``.
-* ``flags`` lets all ranks stop or save at the same step.
-* ``consensus`` computes the consensus model, and ``weights`` swaps it in.
-* ``options``, ``checks``, ``facts``, ``anchor_model`` and ``outer_momentum`` refuse and warn before training.
+* **The base class** is in ``strategy``. ``collectives`` joins it to Lightning's strategy, and ``whole`` extends it for spread
+  models. ``machines`` knows where the ranks are, ``ray_train`` runs it in Ray, and ``pickling`` copies it.
+* **Options** are declared in ``keywords``, and checked by ``options`` and ``ddp_options``. ``replicas`` has the defaults of names.
+* **The plan that runs** comes from ``settle``, with ``clipping`` and ``embeddings``.
+* **Before training**, ``start`` makes the weights equal. ``checks``, ``facts``, ``inputs`` and ``outer_momentum`` refuse and warn.
+* **A step** is run by ``driver``, on a ``loop`` with its ``optimizers``. ``step_hooks`` finds the steps of other code, and
+  ``two_passes`` repeats a batch. ``_private_ddp`` and ``_private_dynamo`` stand in for DDP's wrapper.
+* **Changes by the user's code** are followed by ``written`` and ``weight_copies``. ``safety_net`` and ``user_collectives`` warn of
+  those that no plan can follow.
+* **Ranks agree** between steps by ``flags``, and on rank 0's clock by ``time_limits``.
+* **The consensus model** is computed by ``consensus`` or taken from ``anchor_model``, and ``weights`` swaps it in.
+* **Metrics and lines** come from ``meter``, ``log_rows``, ``method_notices`` and ``gain``. Callbacks measure with ``measured``,
+  ``losses`` and ``copied``.
 """
 
 from lightning_dopt.strategies.base.driver import PlanDriver
