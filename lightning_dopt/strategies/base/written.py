@@ -84,9 +84,7 @@ class WrittenWeights(Writes):
         if not self.active:
             return
         self.settle()
-        if not self.has_begun and any(lane.overwritten for runner in self.engine.runners for lane in runner.lanes):
-            # The run was saved between a write and the agreement on it.
-            self.write()
+        self._recall_write()
         if not self._compares_after_backward:
             self._begin_step()
             if not self.engine.begun:
@@ -98,6 +96,11 @@ class WrittenWeights(Writes):
             # After a resume, the size of a step is unknown, so a clamp in this pass would count as a write.
             self.compare()
             self._last = None
+
+    def _recall_write(self) -> None:
+        if not self.has_begun and any(lane.overwritten for lane in lanes_of(self.engine.runners)):
+            # The run was saved between a write and the agreement on it.
+            self.write()
 
     def before_update(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         """Return the closure for an optimizer's step. If possible it looks for writes, including those of the forward pass."""
@@ -121,6 +124,7 @@ class WrittenWeights(Writes):
         """Look for writes, except within a step, where the optimizer may have changed the weights."""
         if not self.active or self._in_step or self._is_still_written is not None:
             return
+        self._recall_write()
         super().compare()
         if self._obstacle is not None and self.on_write != "note":
             self.warn(self._obstacle, "load them before fit, or use DiLoCoStrategy")
