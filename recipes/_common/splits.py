@@ -13,6 +13,7 @@ _NAMES = {
 }
 _AROUND = "set|data|dataset|split|images|imgs|of|part"
 """Words that say nothing about the content of a split."""
+_FLAGS = dict.fromkeys(("1", "1.0", "true", "yes"), True) | dict.fromkeys(("0", "0.0", "false", "no"), False)
 
 
 def split_of(name: str, *, alone: bool = False) -> str | None:
@@ -22,13 +23,21 @@ def split_of(name: str, *, alone: bool = False) -> str | None:
         name: Name of a file without its extension, or of a folder.
         alone: Recognize no name with another word, such as ``freight train``.
     """
-    words = _words(name)
+    words = _words(name.rpartition("=")[2])  # of a partition such as is_test=0, only the value counts
     if alone and len(words) != 1:
         return None
     for split, names in _NAMES.items():
         if any(re.fullmatch(f"({names})({_AROUND})?", word) for word in words):
             return split
     return None
+
+
+def split_in(column: str, value: str) -> str:
+    """Return the name of the split that a cell means. That is its value, except in a column such as ``is_train``."""
+    split = value.lower() in _FLAGS and split_of(re.sub(r"(?i)^(is|in|for)|image|img", "", column), alone=True)
+    if not split or _FLAGS[value.lower()]:
+        return split or value
+    return "test" if split == "train" else "train"
 
 
 def _words(name: str) -> list[str]:

@@ -42,8 +42,8 @@ def draws(images: Sequence[Picture], seed: int) -> tuple[np.ndarray, np.ndarray]
     return np.fromiter(hashes, np.uint64, len(images)), labels_of(images)[1]
 
 
-def is_export(module: Any) -> bool:
-    """Check whether a module starts from the export of an earlier run, as it does under ``dopt test RUN``."""
+def rules_of_export(module: Any) -> int | None:
+    """Return the rules of the run whose export a module starts from, as it does under ``dopt test RUN``."""
     name = str(getattr(module, "name", ""))
     config = network.source_config(name) if name.startswith("local-dir:") else {}
-    return bool(config.get("label_names")) and MARK not in config
+    return config.get(MARK, 0) if config.get("label_names") else None

@@ -17,6 +17,7 @@ import numpy as np
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import suffix, walk
 
+from .._common.account import Account
 from .._common.data_sets import layouts
 from .._common.labels import label_name
 from .._common.splits import split_of_path
@@ -38,6 +39,7 @@ _DARK = 16
 class Folder:
     """What a folder or a set of shards holds."""
 
+    account: Account = field(default_factory=Account)
     splits: dict[str, Any] = field(default_factory=lambda: {"train": [], "val": [], "test": []})
     """The images of each split: a list, or :class:`PackedImages`."""
     gray: bool = False
@@ -114,7 +116,7 @@ class Rules(NamedTuple):
     ignored: Sequence[str] = ()
 
 
-def scan(root: Path, rules: Rules) -> Folder:
+def scan(root: Path, rules: Rules, account: Account | None = None) -> Folder:
     """List the images of a folder.
 
     Raises:
@@ -125,16 +127,18 @@ def scan(root: Path, rules: Rules) -> Folder:
             "not a folder, a parquet file or a tar shard; unpack other archives" if root.exists() else "no such folder"
         )
         raise RefusalError(f"--data.path {root}: {cause}")
-    files = {_name(file, root): file for file in walk(root)}
+    folder = Folder(account or Account())
+    files = {name: file for file in walk(root) if folder.account.keeps(name := _name(file, root))}
     names = [name for name, file in files.items() if is_image(file.suffix)]
     others = {file: name for name, file in files.items() if not is_image(file.suffix)}
-    folder = Folder()
-    for name, (split, label) in zip(names, places_of(folder, root, names, others, rules), strict=True):
+    places = places_of(folder, root, names, others, rules)
+    uses = folder.account.uses({split for split, label in places if label is not None})
+    for name, (split, label) in zip(names, places, strict=True):
         if label is None:
             reason = "without a class in a table" if folder.tables else "outside the folders of the classes"
             folder.leave_out(reason, files[name])
-        else:
-            folder.splits[split].append(Picture(label, name, str(files[name])))
+        elif use := uses[split]:
+            folder.splits[use].append(Picture(label, name, str(files[name])))
     for pictures in folder.splits.values():
         pictures.sort()
     folder.refuse_empty(

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from .images import PackedImages, Picture, hash_of, labels_of
+from .images import PackedImages, Picture, hash_of, labels_of, select
 
 
 def contents(splits: Mapping[str, Sequence[Picture]], reads_all: bool) -> dict[str, np.ndarray]:
@@ -74,6 +74,16 @@ def _with_several_labels(labels: np.ndarray, content: np.ndarray) -> np.ndarray:
     order = np.argsort(content)
     labels, content = labels[order], content[order]
     return content[1:][(content[1:] == content[:-1]) & (labels[1:] != labels[:-1])]
+
+
+def copies_of_held_out(train: Sequence[Picture], content: Mapping[str, np.ndarray]) -> np.ndarray:
+    """Mark the images for training that another split has, too.
+
+    If a class would lose all, only testing counts.
+    """
+    tested = _is_among(content["train"], content["test"])
+    held = tested | _is_among(content["train"], content["val"])
+    return tested if held.any() and labels_of(select(train, ~held))[0] != labels_of(train)[0] else held
 
 
 def doubts_about_copies(splits: Mapping[str, Sequence[Picture]], content: Mapping[str, np.ndarray]) -> list[str]:

@@ -18,6 +18,7 @@ from lightning_dopt.files import walk
 from lightning_dopt.tools import check_int
 from lightning_dopt_command.system.files import in_order
 
+from .._common.account import Account
 from .._common.data_sets.choice import Wanted
 from .._common.errors import InputError
 from .._common.loading import default_workers, start_method
@@ -56,7 +57,7 @@ class ImageInputs(Inputs):
         self.num_workers = num_workers
         self.columns = columns
         self.cache = cache
-        self._shards = sources.shards_of(path, Wanted(config), uses=None).sources
+        self._shards = sources.shards_of(path, Wanted(config), None, Account()).sources
         if not self._shards and not self.path.exists():
             raise InputError(f"{path}: no such file or folder")
 

@@ -151,8 +151,14 @@ def name_in(value: Any, column: str) -> str:
 
 def column_among(columns: Iterable[str], wanted: Sequence[str]) -> str | None:
     """Return the column with the first of the wanted names, in any letter case and with any gaps."""
+    return next(columns_among(columns, wanted), None)
+
+
+def columns_among(columns: Iterable[str], wanted: Sequence[str]) -> Iterator[str]:
+    """Yield all such columns."""
     by_key = {_key(column): column for column in columns}
-    return next((by_key[key] for key in map(_key, wanted) if key in by_key), None)
+    by_key = {key.rpartition(".")[2]: by_key[key] for key in by_key if key.endswith(".cls")} | by_key
+    return (by_key[key] for key in map(_key, wanted) if key in by_key)
 
 
 def is_table(name: str) -> bool:

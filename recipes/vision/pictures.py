@@ -23,6 +23,7 @@ from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.tools import check_float, check_int
 
 from .._common import resuming
+from .._common.account import Account
 from .._common.classifier import build_network
 from .._common.continuing import continuing, loader_class, skipping_trained
 from .._common.data_sets.choice import Wanted
@@ -90,6 +91,7 @@ class PictureFolder(VersionedData):
         config: The configuration of a data set in shards.
         split: Its split for training, such as ``train[:1000]``.
         val_split: Its split for validation; ``None`` takes one that is named so.
+        split_by: The column of shards that has the splits, or ``none``. ``None`` recognizes it by its values.
     """
 
     def __init__(
@@ -118,6 +120,7 @@ class PictureFolder(VersionedData):
         config: str | None = None,
         split: str | None = None,
         val_split: str | None = None,
+        split_by: str | None = None,
     ) -> None:
         super().__init__()
         name = type(self).__name__
@@ -146,7 +149,7 @@ class PictureFolder(VersionedData):
         self._is_packed = False
         self._separates_copies = True
         """Whether copies of an image are held out together. Runs of earlier releases continue without that."""
-        self.labels, self.columns = labels, columns
+        self.labels, self.columns, self.split_by = labels, columns, split_by
         self._typed_classes = classes
         self._given = None if classes is None else spelled(classes, ())
         self._given_bits = bits
@@ -172,7 +175,8 @@ class PictureFolder(VersionedData):
             )
         # After a fit, the held-out part is that of the fit, whichever export it has started from.
         only_evaluates = stage != "fit" and not self._shares
-        self._look_ahead(stage, only_evaluates and earlier.is_export(self.trainer and self.trainer.lightning_module))
+        module = self.trainer and self.trainer.lightning_module
+        self._look_ahead(stage, earlier.rules_of_export(module) if only_evaluates else None)
         folder = self._find(stage)
         if self.trainer is None or self.trainer.local_rank == 0:  # a warning would be shown on the first node only
             for note in [*_left_out(folder), *folder.doubts]:
@@ -268,28 +272,33 @@ class PictureFolder(VersionedData):
         uses = {"train", "val", "test"} if stage == "test" else {"train", "val"}
         if is_for_test:
             uses.remove("train")
-        found = sources.shards_of(path, self._wanted if path == self.path else Wanted(), uses, began_earlier)
+        wanted, split_by = (self._wanted, self.split_by) if path == self.path else (Wanted(), None)
+        account = Account(self.rules > 1, split_by, wanted.split)
+        found = sources.shards_of(path, wanted, uses, account, began_earlier)
+        account.inner = found.inner
         self._is_packed = bool(found.sources)
         unnamed = {*(self._given or ()), *self.ignore_labels}.difference(*found.classes.values())
         if self.began_earlier or any(map(str.isdigit, unnamed)):  # the model or the options know classes by number
             found.classes = {}
         rules = folders.Rules(self.labels, self.columns, self._given or (), self.ignore_labels)
         if not self._is_packed:
-            folder = folders.scan(Path(path).expanduser(), rules)
-        elif self.weights is not None:
+            return folders.scan(Path(path).expanduser(), rules, account)
+        if self.weights is not None:
             raise InputError(f"--data.weights={self.weights}: is for folders of image files, and {path} has shards")
-        else:
-            options = shard_index.Options(self.columns, self.check, True, self.labels is not None, began_earlier)
-            folder = shards.scan(found, options, self.cache, rules)
-        folder.splits = found.rearranged(folder.splits)
-        return folder
+        version = max(self.rules, is_for_test)
+        options = shard_index.Options(self.columns, self.check, True, self.labels is not None, version, split_by)
+        return shards.scan(found, options, self.cache, rules, account)
 
     def _hold_out(self, folder: Folder) -> None:
-        """Make a validation split unless there is one, and name the copies that remain on both sides."""
+        """Leave out the copies of held-out images, and make a validation split unless there is one."""
         splits = folder.splits
         holds_out = bool(self.val_fraction and splits["train"] and not splits["val"])
         content = holdout.contents(splits, reads_all=holds_out and not self.began_earlier)
-        if holds_out:
+        if self.rules > 1 and (copies := holdout.copies_of_held_out(splits["train"], content)).any():
+            for image in select(splits["train"], copies):
+                folder.leave_out("that validation or testing has, too", image.file)
+            splits["train"], content["train"] = select(splits["train"], ~copies), content["train"][~copies]
+        if holds_out and splits["train"]:
             images, numbers = splits["train"], content["train"]
             draws = (
                 earlier.draws(images, self.seed) if self.began_earlier else holdout.draws(images, numbers, self.seed)
@@ -357,11 +366,14 @@ class PictureFolder(VersionedData):
     def _summary(self, folder: Folder) -> list[str]:
         train, origins = self._shares["train"], self._origins
         sets = f", in {len(train.readers)} different data sets" if len(train.readers) > 1 else ""
+        tested = f", {self._shares['test'].total} for testing" if self._shares["test"].total else ""
         deep = f"; white is {2**self.bits - 1} ({self.bits} bits)" if folder.bits else ""
         return [
             f"{self.path}: training: {origins['train']}; validation: {origins['val']}; testing: {origins['test']}",
             f"{len(self.classes)} classes, from {folder.classes_from or 'folders'}: {listed(self.classes, 20)}",
-            f"{train.total} images for training and {self._shares['val'].total} for validation{sets}{deep}",
+            f"{train.total} images for training and {self._shares['val'].total} for validation{tested}{sets}{deep}",
+            *filter(None, [str(folder.account)]),
+            *(f"the first image: {image.file} is {image.label!r}" for image in self.splits["train"][:1]),
         ]
 
     # ------------------------------------------------------------------ loaders

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -18,18 +19,18 @@ from torch.utils.data import get_worker_info
 from lightning_dopt.errors import RefusalError
 from lightning_dopt_command import atomic
 
+from .._common.account import Account, Survey, cells_of, partitions, require_one_label, tally
 from .._common.data_sets import formats
 from .._common.data_sets.cache import Entry, fill, key_of
-from .._common.splits import split_of, split_of_path
+from .._common.splits import split_in, split_of, split_of_path
 from .._common.wording import listed
 from .._common.workers import Bar
 from .._earlier import images as earlier
+from .._earlier.runs import RULES
 from . import labels, reading, shard_rows
 from .images import ENTRY, hash_of
 
-SPLITS = (None, "train", "val", "test")
-"""What a row says of its split, by the number in :attr:`Index.splits`."""
-_VERSION = 2
+_VERSION = 3
 """Raise it when the same shard may give another index."""
 _CHUNK = 32
 """Rows that are in memory at once. Without ``check``, only the first so many are decoded."""
@@ -42,7 +43,8 @@ class Options(NamedTuple):
     check: bool = True
     needs_labels: bool = True
     has_table: bool = False
-    began_earlier: bool = False
+    rules: int = RULES
+    split_by: str | None = None
 
 
 @dataclass
@@ -56,8 +58,10 @@ class About:
     label_column: str | None = None
     classes: list[str] = field(default_factory=list)
     """The names of a ``ClassLabel``."""
-    columns: dict[str, bool] = field(default_factory=dict)
-    """Whether each column is used."""
+    columns: dict[str, str] = field(default_factory=dict)
+    """The role of each column."""
+    splits: list[str] = field(default_factory=list)
+    """The split of each number in :attr:`Index.splits`. It is empty if a row names none."""
     unreadable: dict[str, str] = field(default_factory=dict)
     """The cause for each row with a damaged image, or with none."""
     links: dict[str, str] = field(default_factory=dict)
@@ -111,14 +115,15 @@ def _exists(entry: Entry, options: Options) -> bool:
 def _folder(entry: Entry, options: Options) -> Path:
     # Equal tables in two folders may name different image files.
     place = entry.note.name if (entry.folder() / "has_links").exists() else ""
-    return entry.folder() / key_of(_VERSION, options, place)
+    return entry.folder() / key_of(_VERSION, options, place, partitions(entry.file.parts))
 
 
 class _Sample(NamedTuple):
     row: int
     content: bytes
     label: str
-    split: str | None
+    split: str
+    cells: dict[str, str]
 
 
 def _write(options: Options, entry: Entry, plain: Path) -> None:
@@ -127,7 +132,8 @@ def _write(options: Options, entry: Entry, plain: Path) -> None:
     about = About(copy="" if plain == entry.file else plain.name)
     numbers: dict[str, int] = {}
     starts: dict[int, int] = {}
-    entries, looks, splits = bytearray(), bytearray(), bytearray()
+    entries, looks = bytearray(), bytearray()
+    described: list[tuple[str, dict[str, str]]] = []
     is_worker = get_worker_info() is not None
     samples = iter(Bar(_samples(entry, plain, options, about), entry.file.name, delay=20, disable=is_worker))
     with (
@@ -150,9 +156,11 @@ def _write(options: Options, entry: Entry, plain: Path) -> None:
                 start = 0 if is_linked else starts[content_hash]
                 entries += np.array((0, sample.row, label, start, len(sample.content), content_hash), ENTRY).tobytes()
                 looks += np.array(tuple(seen), reading.LOOK).tobytes()
-                splits.append(SPLITS.index(sample.split))
+                described.append((sample.split, sample.cells))
     _require_classes(entry.file, options, about)
     about.labels = list(numbers)
+    names, splits = np.unique(_splits(entry.file, options, about, described), return_inverse=True)
+    about.splits = names.tolist()
     about.classes = formats.class_names(plain).get(about.label_column or "", [])
     if about.links:
         (entry.folder() / "has_links").touch()
@@ -162,9 +170,22 @@ def _write(options: Options, entry: Entry, plain: Path) -> None:
             stream,
             entries=np.frombuffer(entries, ENTRY),
             looks=np.frombuffer(looks, reading.LOOK),
-            splits=np.frombuffer(splits, np.uint8),
+            splits=splits.astype(np.uint16),
             about=json.dumps(vars(about)).encode(),
         )
+
+
+def _splits(file: Path, options: Options, about: About, rows: list[tuple[str, dict[str, str]]]) -> list[str]:
+    """Judge the columns by the cells of all rows. Return the split of each row: by a column, or else the one that it has."""
+    survey: Survey = defaultdict(Counter)
+    for _, cells in rows if options.rules > 1 and options.needs_labels else ():
+        tally(survey, cells)
+    used = [name for name, role in about.columns.items() if role != "unused columns"]
+    fitting = [] if options.columns else list(labels.columns_among(survey, labels.LABELS))
+    require_one_label(file, survey, fitting, next((name for name in used if about.columns[name] == "inputs"), ""))
+    if column := Account(split_by=options.split_by).split_column(file, survey, used, is_whole=False):
+        about.columns[column] = "splits"
+    return [split_in(column, cells.get(column, "")) or split for split, cells in rows]
 
 
 def _require_classes(file: Path, options: Options, about: About) -> None:
@@ -184,16 +205,19 @@ def _look(sample: _Sample) -> reading.Look | str:
 
 def _samples(entry: Entry, plain: Path, options: Options, about: About) -> Iterator[_Sample]:
     """Take the image, the class and the split from each row, and note the rest."""
-    is_earlier = options.began_earlier and formats.format_of(plain) == "tar"
+    shared = partitions(entry.file.parts if options.rules > 1 else ())
+    is_earlier = not options.rules and formats.format_of(plain) == "tar"
     for row in (earlier.tar_rows if is_earlier else shard_rows.rows)(plain, options.columns):
         key = row.pop("__key__", None) or ""
         path = row.pop("__path__", None)
+        row = row if path else shared | row
         image = _image_column(row, None if path else options.columns, is_of_tar=bool(key))
         label = labels.column_among(row, options.columns[1:] if options.columns else labels.LABELS)
-        split = labels.column_among(row, labels.SPLITS)
-        about.columns |= {name: about.columns.get(name) or name in (image, label, split) for name in row}
+        split = labels.column_among(row, labels.SPLITS) if options.rules < 2 else None
+        roles = {image: "inputs", label: "labels"}
+        about.columns |= {name: roles.get(name) or about.columns.get(name, "unused columns") for name in row}
         if path and not image:
-            about.others[path] = f"{len(about.others)}/{Path(path).name}"
+            about.others[path] = f"{key_of(str(Path(path).parent))}/{Path(path).name}"
             if labels.is_table(path):
                 atomic.write(_folder(entry, options) / about.others[path], *row.values())
             continue
@@ -216,7 +240,8 @@ def _samples(entry: Entry, plain: Path, options: Options, about: About) -> Itera
         elif path:
             about.keys.append(path)
         of_column = split and split_of(str(row[split]), alone=True)
-        yield _Sample(about.rows, content or b"", name, of_column or split_of_path(key.split("/")[:-1], alone=True))
+        of_key = split_of_path(key.split("/")[:-1], alone=True)
+        yield _Sample(about.rows, content or b"", name, of_column or of_key or "", {} if path else cells_of(row))
 
 
 def _image_column(row: dict[str, Any], columns: Sequence[str] | None, is_of_tar: bool) -> str | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import posixpath
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -16,11 +17,17 @@ from .reading import is_image
 def rows(file: Path, columns: Sequence[str] | None) -> Iterator[dict[str, Any]]:
     """Yield the rows. A tar file has one for each sample of WebDataset, or without labels one for each file."""
     if format_of(file) != "tar":
-        yield from table_rows(file)
+        for row in table_rows(file):
+            # `datasets` converts the JSON file of a sample into one column.
+            entries = json.loads(row["json"]) if isinstance(row.get("json"), str) else row.get("json")
+            yield entries | {name: row[name] for name in row if name != "json"} if isinstance(entries, dict) else row
         return
     wanted = (columns or ())[1:] or labels.LABELS
     members = tar.members_of(file)
     samples = tar.samples_of(members, {"json", *(columns or ()), *wanted})
+    fields = {posixpath.basename(each.name).partition(".")[2] for each in members if each.name.endswith(".cls")}
+    if fields and all(len(files) == 1 for _, files in samples):  # 1.input.jpg and 1.output.cls are one sample
+        samples = tar.samples_of(members, fields)
     samples.sort(key=lambda sample: [member.start for field, member in sample.files.items() if is_image(field)])
     # Without folders the class can only be an entry of the JSON files, so an error should list those.
     is_described = all("/" not in key and "json" in files for key, files in samples)

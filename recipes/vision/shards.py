@@ -13,28 +13,31 @@ import numpy as np
 
 from lightning_dopt.errors import RefusalError
 
+from .._common.account import Account
 from .._common.data_sets import layouts
 from .._common.data_sets.choice import Selection, Source, rows_in_slices
 from .._common.errors import InputError
 from .._common.labels import common_order
+from .._common.splits import split_of
 from .._common.wording import listed
 from . import folders, shard_index
 from .folders import Folder
 from .images import PackedImages, Picture, Shard
 from .labels import tables_among
-from .shard_index import SPLITS, Index, Options
+from .shard_index import Index, Options
 
 Indexed = list[tuple[Source, Index]]
 Input = tuple[dict[str, object], Picture | None]
 
 
-def scan(found: Selection, options: Options, cache: str | None, rules: folders.Rules) -> Folder:
+def scan(found: Selection, options: Options, cache: str | None, rules: folders.Rules, account: Account) -> Folder:
     """List the images of shards. The ``rules`` are for archives of folders.
 
     Raises:
         ValueError: a shard cannot be used, or none has an image with a class.
     """
-    folder = Folder(doubts=list(found.doubts))
+    account.refuse_logged_tables(source.file.absolute() for source in found.sources)
+    folder = Folder(account, doubts=list(found.doubts))
     indexed = _indexed(folder, found.sources, options, cache)
     for split in folder.splits:
         if archives := [(source, index) for source, index in indexed if index.about.keys and source.split == split]:
@@ -50,11 +53,10 @@ def scan(found: Selection, options: Options, cache: str | None, rules: folders.R
     folder.declared = common_order(about.classes for about in labeled)
     if not folder.declared and not rules.classes and any(about.classes for about in labeled):
         folder.doubts.append("the shards number their classes differently; --data.classes sets the model's order")
-    used = {name for about in labeled for name, is_used in about.columns.items() if is_used}
-    if used:
-        folder.classes_from = f"{len(labeled):,} file(s) ({', '.join(sorted(used))})"
-    if unused := {name for about in labeled for name in about.columns} - used:
-        folder.doubts.append(f"unused columns: {listed(map(repr, sorted(unused)))} (--data.columns)")
+    for role in ("inputs", "labels", "splits", "unused columns"):
+        account.note(role, (repr(name) for about in labeled for name in about.columns if about.columns[name] == role))
+    if labeled:
+        folder.classes_from = f"{len(labeled):,} file(s)"
     _join(folder, indexed)
     folder.skip_labels([""], "without a class")
     advice = "" if labeled or folder.tables else " in a folder of a class, or in a table (--data.labels)"
@@ -74,14 +76,15 @@ def _read_as_folder(folder: Folder, archives: Indexed, rules: folders.Rules) -> 
     distinct: dict[layouts.Place, int] = defaultdict(count().__next__)
     numbers = np.fromiter(map(distinct.__getitem__, places), np.int32)
     labels = [label or "" for _, label in distinct]
-    splits = np.array([SPLITS.index(split) for split, _ in distinct])
-    if {split for split, _ in distinct} == {"train"}:  # the name of the archive decides
-        splits[:] = SPLITS.index(None)
+    splits = [split for split, _ in distinct]
+    if set(splits) == {"train"}:  # the name of the archive decides
+        splits = [""] * len(splits)
     for _, index in archives:
         own, numbers = np.split(numbers, [index.about.rows])
         index.entries["label"] = own[index.entries["row"] - 1]
         index.about.labels = labels
-        index.splits = splits[index.entries["label"]]
+        index.about.splits = splits
+        index.splits = index.entries["label"].copy()
 
 
 @contextmanager
@@ -106,18 +109,24 @@ def _naming_tables(folder: Folder, archives: Indexed) -> Iterator[None]:
 def _join(folder: Folder, indexed: Indexed) -> None:
     numbers: dict[str, int] = defaultdict(count().__next__)
     slices = rows_in_slices([(source, index.about.rows) for source, index in indexed])
+    trained = [index for source, index in indexed if source.split == "train" and not source.is_asked_for]
+    uses = folder.account.uses({split or "train" for index in trained for split in index.about.splits})
+    codes = {None: 0, "train": 1, "val": 2, "test": 3}
     for number, ((source, index), rows) in enumerate(zip(indexed, slices, strict=True)):
         for row, cause in index.about.unreadable.items():
             folder.leave_out("that cannot be read", f"{source.file}, row {row} ({cause})")
         own = np.fromiter(map(numbers.__getitem__, index.about.labels), np.int32)
         index.entries["shard"] = number
         index.entries["label"] = own[index.entries["label"]]
-        index.splits[(index.splits == 0) | source.is_asked_for] = SPLITS.index(source.split)
-        index.splits[(index.entries["row"] <= rows.start) | (index.entries["row"] > rows.stop)] = SPLITS.index(None)
+        own_uses = [split_of(split) or source.split for split in index.about.splits]
+        if source.is_asked_for or source.split == "train":
+            own_uses = [source.split if source.is_asked_for else uses[split or "train"] for split in index.about.splits]
+        index.splits = np.array([codes[use] for use in own_uses], np.uint8)[index.splits]
+        index.splits[(index.entries["row"] <= rows.start) | (index.entries["row"] > rows.stop)] = codes[None]
     entries = np.concatenate([index.entries for _, index in indexed])
     images = PackedImages(entries, [_shard(*each) for each in indexed], list(numbers))
     splits = np.concatenate([index.splits for _, index in indexed])
-    folder.splits = {split: images[splits == SPLITS.index(split)] for split in folder.splits}
+    folder.splits = {split: images[splits == codes[split]] for split in folder.splits}
     folder.looks = np.concatenate([index.looks for _, index in indexed])
     folder.looked_at = images
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from lightning_dopt.files import is_hidden, walk
 
+from .._common.account import Account
 from .._common.data_sets import card, hub
 from .._common.data_sets.choice import Selection, Source, Wanted, naming, select
 from .._common.data_sets.formats import format_of
@@ -20,7 +21,9 @@ from .._earlier import images as earlier
 from .reading import is_image
 
 
-def shards_of(path: str, wanted: Wanted, uses: Collection[str] | None, began_earlier: bool = False) -> Selection:
+def shards_of(
+    path: str, wanted: Wanted, uses: Collection[str] | None, account: Account, began_earlier: bool = False
+) -> Selection:
     """Return the shards that a path means; none for image files.
 
     The hub gives only those for these ``uses``, such as ``train`` and ``val``. ``None`` asks for every shard.
@@ -39,7 +42,7 @@ def shards_of(path: str, wanted: Wanted, uses: Collection[str] | None, began_ear
             return repository.select(about, wanted if uses else everything, uses or ["train"])
     if files and not is_folder:
         root = Path(os.path.commonpath([file.parent for file in files]))
-    names = [file.relative_to(root).as_posix() for file in files]
+    names = list(filter(account.keeps, (file.relative_to(root).as_posix() for file in files)))
     if began_earlier and not any(wanted):
         return Selection(earlier.sources(root, names))
     if not uses and (wanted.config is None or not is_folder or not names):

@@ -68,7 +68,7 @@ def test_ranks_see_all_classes_unless_their_run_began_earlier(kind: str, place: 
         assert fit(kind, place, "new", 2) == fit(kind, place, "new", 4) == (["dog", "cat"], {"cat", "dog"})
         expected = ["cat", "dog"], {("cat", "dog")[rank]}
         assert fit(kind, place, "old", 2, began_earlier=True) == fit(kind, place, "old", 4) == expected
-        with mock.patch.object(runs, "_lacks_mark", return_value=None):  # as if the checkpoint were chosen later
+        with mock.patch.object(runs, "_rules_in", return_value=None):  # as if the checkpoint were chosen later
             assert fit(kind, place, "old", 6, classes=["cat", "dog"]) == expected
 
     on_ranks(job, timeout=200)
@@ -91,6 +91,18 @@ def test_an_export_is_validated_on_what_its_run_has_held_out(began_earlier: bool
     held_out = list(data.splits["val"])
     made.validate(module, data)
     assert list(data.splits["val"]) == held_out
+
+
+@pytest.mark.parametrize(("rules", "count"), [(1, 8), (runs.RULES, 6)])
+def test_a_machine_that_joins_follows_a_column_of_splits_only_if_the_run_does(rules: int, count: int) -> None:
+    save_bert()
+    rows = [f"{k},{k % 2},{'test' if k < 2 else 'train'}\n" for k in range(8)]
+    Path("a.csv").write_text("".join(["text,label,split\n", *rows]))
+    for steps, name in enumerate("ab", 1):
+        data = LabeledTexts("a.csv", val_fraction=0.0, batch_size=2)
+        data._take(rules if steps == 1 else runs.RULES)
+        trainer(SiteStrategy(Path("run").absolute(), name=name), 1, max_steps=steps).fit(TextClassifier("bert"), data)
+        assert data.examples_of_all == count
 
 
 def write_texts(names: list[str], rows: int) -> None:

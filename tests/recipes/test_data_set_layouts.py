@@ -180,12 +180,14 @@ def test_the_text_files_of_clip_benchmark_name_classes_and_shards(listed: str, c
     assert ("classnames.txt" in said) == (classes is None)
 
 
-def test_messages_name_a_table_by_its_archive(capsys) -> None:
+def test_messages_name_a_table_by_its_archive() -> None:
     images = {f"{k}.png": content for k, (_, content) in enumerate(IMAGES[:2])}
     write_tar(Path("good.tar"), images | {"labels.csv": b"file,label,size\n0.png,cat,1\n1.png,dog,2\n"})
     write_tar(Path("bad.tar"), images | {"labels.csv": b"file,label\n0.png,cat\n1.png\n"})
-    read("good.tar")
-    assert f"{Path('good.tar/labels.csv')}: unused columns" in capsys.readouterr().err
+    assert (
+        PictureFolder("good.tar", cache="cache")._find("fit").classes_from
+        == f"{Path('good.tar/labels.csv')} (file, label)"
+    )
     with pytest.raises(ValueError, match=r"^bad\.tar.labels\.csv, line 3"):
         read("bad.tar")
 
@@ -316,9 +318,9 @@ def test_workers_continue_an_interrupted_index(monkeypatch) -> None:
     assert len({os.getpid(), *readers.values()}) == 3
 
 
-def test_a_start_makes_no_object_for_an_image() -> None:
+def test_a_start_makes_an_object_only_for_the_image_that_it_shows() -> None:
     write_shard(Path("set/a.tar"), IMAGES)
-    with mock.patch.object(PackedImages, "_picture", side_effect=AssertionError):
+    with mock.patch.object(PackedImages, "_picture", side_effect=[mock.Mock(), AssertionError]):
         assert len(read(val_fraction=0.25, classes=["dog", "cat"], ignore_labels=["fox"]).splits["val"]) == 6
 
 

@@ -195,10 +195,10 @@ ROWS = [
 
 
 @pytest.mark.parametrize(("row", "messages", "unused"), ROWS, ids=range(len(ROWS)))
-def test_every_column_is_used_or_counted_as_unused(row: dict, messages: list, unused: set) -> None:
+def test_every_column_is_used_unless_it_has_no_place(row: dict, messages: list, unused: set) -> None:
     columns = Columns(None)
     assert columns.record(row) == Chat(messages)
-    assert (set(columns.unused), set(columns.used)) == (unused, {name.lower() for name in row} - unused)
+    assert set(columns.used) == {name.lower() for name in row} - unused
 
 
 def test_tool_calls_are_the_same_in_every_spelling(tmp_path: Path) -> None:

@@ -206,16 +206,16 @@ def test_dopt_data_shows_the_examples_without_the_weights(capsys: pytest.Capture
     Path("base/model.safetensors").unlink()
     Path("rows").mkdir()
     Path("rows/train.csv").write_text("question,answer,source\nOne?,  1,me\nTwo?,,me\nThree?,3,me\n")
-    Path("rows/dev.csv").write_text("question,answer\nThree?,3\n")
+    Path("rows/dev.csv").write_text("question,answer\nSeven?,7\n")
     Path("rows/test.csv").write_text("question,answer\nFour?,4\n")
     main(["data", "-c", "llm/finetune", "--model.name", "base", "--data.path", "rows", "--examples", "1"])
     assert capsys.readouterr().out.splitlines() == [
         "training: rows/train.csv; validation: rows/dev.csv; left out: rows/test.csv",
-        "columns used: 'answer', 'question'; unused: 'source'",
+        "inputs: 'question', 'answer'; unused columns: 'source'",
+        r"the first example: '<|start|>user\nOne?<|end|>\n<|start|>assistant\n  1<|end|>'",
         "rows: 2 examples with 6 tokens to train on, 1 for validation",
         "tokens in an example for training: 26 to 26, median 26; with a loss: 2 to 4, median 2",
         "tokens in an example for validation: 26 to 26, median 26; with a loss: 2 to 2, median 2",
-        "1 example(s) for validation are also trained on",
         "the trained model stops at: <|eos|>, <|end|>",
         "1 chat(s) without an answer are left out; the first is at rows/train.csv, line 3",
         "",

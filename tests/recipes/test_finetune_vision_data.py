@@ -194,6 +194,7 @@ def test_dopt_data_counts_the_classes_and_draws_them(capsys) -> None:
         "photos: training: train/CLASS/; validation: val/CLASS/; testing: none",
         "2 classes, from folders: blue, red",
         "4 images for training and 2 for validation",
+        "the first image: photos/train/blue/1.png is 'blue'",
         "left out 1 file(s) without an image extension: photos/notes.txt",
         "warning: 2 of 2 images for validation are also trained on, such as photos/val/blue/3.png as photos/train/blue/1.png: "
         "remove the copies, or the scores are too good",

@@ -67,6 +67,8 @@ def test_a_placeholder_is_named_with_the_option_that_skips_it(recipe, capsys):
     options = job(recipe)
     if recipe == "vision/finetune":
         shutil.copytree("photos/test/cat", "photos/train/-")
+        for file in Path("photos/train/-").iterdir():  # an exact copy of a test image would be left out
+            file.write_bytes(file.read_bytes() + b"\0")
     else:
         Path("texts/more.csv").write_text("text,label\n1,-\n2,-\n")
     advice = """--data.ignore_labels '["-"]'"""

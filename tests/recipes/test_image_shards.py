@@ -147,7 +147,7 @@ def test_an_index_is_kept_until_its_shard_changes() -> None:
     data = read()
     with mock.patch.object(shard_rows, "rows", side_effect=AssertionError):
         assert read()._fingerprints == data._fingerprints
-    write_shard(Path("set/train-000.tar"), [("dog", THIRD)])
+    write_shard(Path("set/train-000.tar"), [("dog", IMAGES[30][1])])
     with pytest.raises(ValueError, match="has changed"):
         data.splits["train"][0].read()
     assert labels()[:2] == ["dog", "cat"]

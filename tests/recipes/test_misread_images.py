@@ -46,18 +46,19 @@ def test_copies_are_held_out_together(capsys) -> None:
 @pytest.mark.parametrize(
     ("copy", "said"),
     [
-        ("val/a/9.png", "for validation are also"),
-        ("test/a/9.png", "for testing are also"),
+        ("val/a/9.png", "that validation or testing has, too"),
+        ("test/a/9.png", "that validation or testing has, too"),
         ("train/b/9.png", "several classes"),
     ],
 )
-def test_copies_that_remain_are_named(copy: str, said: str, capsys) -> None:
+def test_copies_are_named(copy: str, said: str, capsys) -> None:
     image = noise()
-    for name, own in {"train/a/1.png": image, "train/b/2.png": noise(), copy: image}.items():
+    for name, own in {"train/a/1.png": image, "train/a/3.png": noise(), "train/b/2.png": noise(), copy: image}.items():
         save(Path("photos", name), own)
     read(val_fraction=0.0)
     warning = capsys.readouterr().err
-    assert all(part in warning for part in (said, "9.png", "1.png"))
+    assert all(part in warning for part in (said, "1.png"))
+    assert ("9.png" in warning) == copy.startswith("train")
 
 
 @pytest.mark.parametrize(

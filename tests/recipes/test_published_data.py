@@ -114,7 +114,7 @@ def test_what_is_no_class() -> None:
         with pytest.raises(ValueError, match="has several labels"):
             classes(labeled(several))
     write("a.jsonl", '{"text": "a", "label": 0, "label_text": "x"}\n{"text": "b", "label": 1}\n')
-    with pytest.raises(ValueError, match=r"--data\.columns '\[TEXT,label\]'"):
+    with pytest.raises(ValueError, match=r"--data\.columns '\[text,label\]'"):
         classes("a.jsonl")
 
 
@@ -228,9 +228,9 @@ def test_a_run_of_an_earlier_release_keeps_its_division_of_duplicates() -> None:
 
 
 @pytest.mark.slow
-def test_a_document_in_both_splits_is_named_in_a_fit() -> None:
+def test_a_document_in_both_splits_is_left_out_in_a_fit() -> None:
     data = {"val_path": texts("b.jsonl", ["the same document"]), "context": 8}
-    with pytest.warns(UserWarning, match=r"1 document\(s\) for validation are also trained on"):
+    with pytest.warns(UserWarning, match=r"1 row\(s\) of a.jsonl are left out"):
         finetune(save_model(Path("base")), texts("a.jsonl", ["ab", "the same document"]), data=data)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from lightning_dopt.files import first_line
 
@@ -18,7 +18,7 @@ from ..wording import listed
 from .card import Card
 from .names import doubts_about_count, may_be_classes, series_in, splits_by_names
 
-_OPTIONS = {"train": "--data.split", "val": "--data.val_split"}
+OPTIONS = {"train": "--data.split", "val": "--data.val_split"}
 
 
 class Source(NamedTuple):
@@ -53,21 +53,6 @@ class Selection:
     """The split that is wanted for a use, if only folders or rows tell the splits apart."""
     chosen: dict[str, str] = field(default_factory=dict)
     """The result of :func:`choose`."""
-
-    def rearranged(self, splits: dict[str, Any]) -> dict[str, Any]:
-        """Apply :attr:`inner` to the rows for ``train``, ``val`` and ``test``.
-
-        Raises:
-            InputError: there is no such split.
-        """
-        present = [name for name, rows in splits.items() if rows]
-        chosen = {}
-        for use, name in self.inner.items():
-            chosen[use] = str(split_of(name, alone=True))
-            if chosen[use] not in present or not name.isidentifier():
-                raise InputError(f"{_OPTIONS[use]}={name}: must be one of the whole splits {listed(present)}")
-        remaining = {use: rows[:0] if use in chosen.values() else rows for use, rows in splits.items()}
-        return remaining | {use: splits[name] for use, name in chosen.items()}
 
 
 @contextmanager
@@ -138,7 +123,7 @@ def select(root: Path, card: Card, wanted: Wanted, is_on_hub: bool) -> Selection
     if not splits:
         return Selection([], inner=given)
     inner = {}
-    if list(splits) == ["train"] and all(name.isidentifier() and name != "all" for name in given.values()):
+    if list(splits) == ["train"] and not any("[" in name for name in given.values()):
         inner = given
         split = val_split = None
     # A local copy may have only the splits for evaluation.
@@ -148,7 +133,7 @@ def select(root: Path, card: Card, wanted: Wanted, is_on_hub: bool) -> Selection
         for term in terms.split("+"):
             names = [name for each in meant(splits, term) for name in splits[each]]
             if not names:
-                raise InputError(f"{_OPTIONS[kind]}={terms}: the files have only the split(s) {listed(splits, 30)}")
+                raise InputError(f"{OPTIONS[kind]}={terms}: the files have only the split(s) {listed(splits, 30)}")
             cut = term if "[" in term else ""
             _rows_of(cut, 0)  # a mistyped slice is refused before a download
             is_asked_for = kind in given and split_of(term) != kind
@@ -184,7 +169,7 @@ def rows_in_slices(counted: Sequence[tuple[Source, int]]) -> Iterator[range]:
     for (source, _), start in zip(counted, starts, strict=True):
         rows = _rows_of(source.cut, totals[source.split, source.cut])
         if not rows:
-            raise InputError(f"{_OPTIONS[source.split]}={source.cut}: has no rows")
+            raise InputError(f"{OPTIONS[source.split]}={source.cut}: has no rows")
         yield range(max(0, rows.start - start), max(0, rows.stop - start))
 
 

@@ -31,7 +31,7 @@ from ..finetune.pretrained import Tokenization
 from ..finetune.stored import IGNORED, Example, Examples
 from .classes import EMPTY, agree
 from .folders import by_folders
-from .records import LABELS, Labeled, LabeledColumns
+from .records import Labeled, LabeledColumns
 
 _LONGEST_TOKEN = 100
 """Characters for each token of the context beyond which a text is not even tokenized."""
@@ -61,6 +61,7 @@ class LabeledTexts(TextData):
         weights: A CSV file of ``dopt recipes run weigh``. Examples are repeated or left out in proportion to their weights.
         test_path: Files for ``dopt test``; ``None`` uses the test split of ``path``.
         ignore_labels: Labels that mean "no class"; their rows are skipped.
+        split_by: The column that has the splits, or ``none``. ``None`` recognizes it by its values.
 
     Raises:
         ValueError: an option out of range, or files that cannot be used; with the file, the place and the cause.
@@ -89,6 +90,7 @@ class LabeledTexts(TextData):
         weights: str | None = None,
         test_path: str | list[str] | None = None,
         ignore_labels: list[str | int] | None = None,
+        split_by: str | None = None,
     ) -> None:
         self.ignore_labels = [label_name(str(label)) for label in ignore_labels or ()]
         self._documents: dict[Path, str] = {}
@@ -109,6 +111,7 @@ class LabeledTexts(TextData):
             val_split=val_split,
             weights=weights,
             test_path=test_path,
+            split_by=split_by,
         )
         self._given = None
         if classes is not None:
@@ -149,13 +152,13 @@ class LabeledTexts(TextData):
             return True
         return False
 
-    def _records(self, file: Path) -> Iterator[tuple[str, Any]]:
+    def _records(self, file: Path, admits: rows.Admits | None = None) -> Iterator[tuple[str, Any]]:
         if file not in self._documents:
-            yield from super()._records(file)
-            return
-        with rows.advising_encoding():
-            text = read_text(file, self.encoding)
-        yield str(file), Labeled((text.strip(),), self._documents[file])
+            yield from super()._records(file, admits)
+        elif admits is None or admits({}):
+            with rows.advising_encoding():
+                text = read_text(file, self.encoding)
+            yield str(file), Labeled((text.strip(),), self._documents[file])
 
     def _reading(self, chosen: list[Path]) -> list[Any]:
         return [*super()._reading(chosen), self._no_labels(), [self._documents.get(file) for file in chosen]]
@@ -163,16 +166,6 @@ class LabeledTexts(TextData):
     def _no_labels(self) -> list[str]:
         """Return the labels that stand for an empty cell."""
         return [label for label in (*EMPTY, *self.ignore_labels) if label not in (self._given or ())]
-
-    def _read(self, model: Tokenization) -> tuple[Split, Split]:
-        splits = super()._read(model)
-        used = [name for name in LABELS if name in self.columns.used]
-        if shared := [name for name in used if name in self.columns.unused]:
-            raise InputError(
-                f"{self.path}: some rows have their label in {used[0]!r}, and others only in {shared[0]!r}; choose one, as "
-                f"with --data.columns '[TEXT,{shared[0]}]'"
-            )
-        return splits
 
     def setup(self, stage: str) -> None:
         """Tokenize the files, and agree with the other ranks on the classes and on who reads what. Collective."""
@@ -223,6 +216,7 @@ class LabeledTexts(TextData):
         for file in () if self.began_earlier else self._files:
             if files.format_of(file) in ("parquet", "arrow"):
                 columns = LabeledColumns(self.columns.names)
+                columns.partitions = self.columns.partitions
                 next(rows.records(file, columns, self.encoding), None)
                 orders.append(columns.declared())
         declared = common_order(gather(self.trainer, common_order(orders)))

@@ -11,6 +11,7 @@ from typing import Any
 
 from lightning_dopt.errors import RefusalError
 
+from ..._common.account import Survey, require_one_label
 from ..._common.errors import InputError
 from ..._common.labels import as_number, label_name, single_label
 from ..finetune.messages import as_text, is_empty, normalized
@@ -79,6 +80,7 @@ class LabeledColumns(Columns):
         names: A text and a label, or two texts and a label; ``None`` recognizes the usual names.
     """
 
+    inputs = (*_TEXTS, "title", "headline")
     reads_documents = False
 
     def __init__(self, names: Sequence[str] | None) -> None:
@@ -86,6 +88,7 @@ class LabeledColumns(Columns):
         if names is not None and (len(names) not in (2, 3) or len(set(map(normalized, names))) < len(names)):
             raise InputError(f"--data.columns={list(names)}: must be [TEXT,LABEL] or [TEXT,TEXT_PAIR,LABEL]")
         self.names = None if names is None else [normalized(name) for name in names]
+        self.labels = self.names[-1:] if self.names else LABELS
         self._classes: dict[str, list[str]] = {}
         self._metadata: Any = None
 
@@ -97,6 +100,12 @@ class LabeledColumns(Columns):
         texts = next((each for each in (*_PAIRS, *zip(_TEXTS)) if present.issuperset(each)), None)
         label = next((name for name in LABELS if name in present), None)
         return [*texts, label] if texts and label else []
+
+    def judge(self, source: str, survey: Survey) -> list[str]:
+        """See :class:`Columns`."""
+        fitting = [name for label in LABELS for name in survey if normalized(name) == label and self.names is None]
+        require_one_label(source, survey, fitting, ",".join(self.fit(survey)[:-1]))
+        return super().judge(source, survey)
 
     def wanted(self, names: Sequence[str]) -> list[str]:
         """See :class:`Columns`."""
@@ -149,7 +158,6 @@ class LabeledColumns(Columns):
             raise ColumnsError(self.lacking(row))
         cells = {normalized(name): value for name, value in row.items()}
         self.used.update(chosen)
-        self.unused.update(name for name, value in cells.items() if name not in chosen and not is_empty(value))
         *texts, label = chosen
         return Labeled(
             tuple(as_text(cells[name], repr(name)).strip() for name in texts), self._label(cells[label], label)

@@ -19,6 +19,7 @@ from filelock import FileLock, Timeout
 from lightning_dopt import files as readers
 from lightning_dopt_command.system import held
 
+from ..._common.data_weights import id_of_file
 from ..._common.errors import InputError
 from . import stored
 from .stored import Examples
@@ -60,17 +61,9 @@ def key(files: Iterable[Path], options: Any, kinds: Iterable[type]) -> str:
         kinds: Classes that read and tokenize. The source of their packages counts, so no update finds stale tokens.
     """
     folders = {Path(inspect.getfile(each)).parent for each in (readers, Examples, *kinds)}
-    sources = sorted(_hash_of(source) for folder in folders for source in folder.glob("*.py"))
-    contents = [[readers.suffix(file), _hash_of(file)] for file in files]
+    sources = sorted(id_of_file(source) for folder in folders for source in folder.glob("*.py"))
+    contents = [[readers.suffix(file), id_of_file(file)] for file in files]
     return hashlib.sha256(json.dumps([contents, options, sources]).encode()).hexdigest()[:32]
-
-
-def _hash_of(file: Path) -> str:
-    total = hashlib.sha256()
-    with file.open("rb") as stream:
-        while block := stream.read(1 << 20):
-            total.update(block)
-    return total.hexdigest()
 
 
 def temporary(write: Callable[[Path], None]) -> Examples:

@@ -7,6 +7,8 @@ import math
 import os
 import warnings
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +24,7 @@ from lightning_dopt.files.terminal import printable
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.tools import check_float, check_int
 
+from ..._common.account import Account, partitions
 from ..._common.continuing import continuing
 from ..._common.data_sets import hub
 from ..._common.data_sets.choice import Wanted
@@ -29,12 +32,13 @@ from ..._common.data_sharing import PAD, Shares, gather, on_every_rank
 from ..._common.data_weights import DataWeights
 from ..._common.errors import InputError
 from ..._common.resuming import another_run, compare
-from ..._common.splits import NO_TEST_SPLIT, split_of_path
+from ..._common.splits import NO_TEST_SPLIT, split_of, split_of_path
 from ..._common.wording import listed
 from ..._earlier.runs import VersionedData
 from . import cache, files, parallel, preview, private_data, rows, sources
 from .copies import Copies
 from .dataset import Split, collate
+from .division import Division
 from .examples import CausalMaker, Maker
 from .packing import Packs
 from .pretrained import Tokenization
@@ -79,6 +83,7 @@ class TextData(VersionedData):
         weights: A CSV file of ``dopt recipes run weigh``. Examples are repeated or left out in proportion to their weights.
         test_path: Files for ``dopt test``; ``None`` uses the test split of ``path``.
         packing: Put several short examples into each row of a batch. A row has up to ``context`` tokens.
+        split_by: The column that has the splits, or ``none``. ``None`` recognizes it by its values.
 
     Raises:
         ValueError: an option out of range, or files that cannot be used; with the file, the place and the cause.
@@ -107,6 +112,7 @@ class TextData(VersionedData):
         weights: str | None = None,
         test_path: str | list[str] | None = None,
         packing: bool = False,
+        split_by: str | None = None,
     ) -> None:
         super().__init__()
         name = type(self).__name__
@@ -116,6 +122,7 @@ class TextData(VersionedData):
         self.weights = weights
         self.test_path = test_path
         self.packing = packing
+        self.split_by = split_by
         self._wanted = Wanted(config, split, val_split)
         self.val_fraction = check_float(name, "val_fraction", val_fraction, 0.0, 1.0, open_high=True)
         self.max_val = check_int(name, "max_val", max_val, 1)
@@ -140,8 +147,10 @@ class TextData(VersionedData):
         self._choose_files()
 
     def _choose_files(self) -> None:
-        found = sources.choose(self._paths, self.val_path, self._wanted, self._find, self.began_earlier)
-        self._is_described = found.is_described
+        self._account = Account(self.rules > 1, self.split_by, self._wanted.split)
+        self._rules_of_files = self.rules
+        found = sources.choose(self._paths, self.val_path, self._wanted, self._kept, self.began_earlier)
+        self._account.inner = found.inner
         self._files = self._without_unrelated(found.train)
         self._val_files = found.val
         self._other_files = found.left_out
@@ -153,6 +162,17 @@ class TextData(VersionedData):
         for chosen in (self._files, self._val_files):
             if chosen:
                 self._check_first_records(chosen)
+
+    def _kept(self, path: str, option: str, whole: bool) -> dict[str, list[Path]]:
+        """Return the files of each split without those that other tools have discarded, and note their partitions."""
+        found = self._find(path, option, whole)
+        root = files.root_of(path)
+        names = {file: file.relative_to(root).as_posix() for own in found.values() for file in own}
+        for file, name in names.items():
+            # Each path of a list may be one partition.
+            folders = [root.name] * (len(self._paths) > 1) + name.split("/")[:-1]
+            self.columns.partitions[file] = partitions(folders if self._account.judges else ())
+        return {use: [file for file in own if self._account.keeps(names[file])] for use, own in found.items()}
 
     def _find(self, path: str, option: str, whole: bool) -> dict[str, list[Path]]:
         found = files.find(path, option)
@@ -196,8 +216,8 @@ class TextData(VersionedData):
         if empty:
             rank_zero_warn(f"{len(empty)} file(s) have no {self._content}, such as {listed(empty[:1])}")
 
-    def _records(self, file: Path) -> Iterator[tuple[str, Record]]:
-        return rows.records(file, self.columns, self.encoding)
+    def _records(self, file: Path, admits: rows.Admits | None = None) -> Iterator[tuple[str, Record]]:
+        return rows.records(file, self.columns, self.encoding, admits)
 
     # ------------------------------------------------------------------ setup
 
@@ -229,7 +249,8 @@ class TextData(VersionedData):
             fingerprint = private_data.fingerprint(self.trainer, len(self.train), self.path, self.same_data)
             self.train.fingerprint = self.val.fingerprint = fingerprint
             # Without files of its own, validation reads examples that were held out of the private ones.
-            privacy.private_validation |= any(gather(self.trainer, not self._val_files))
+            has_own_files = self._val_files and self._validated == self._val_files
+            privacy.private_validation |= any(gather(self.trainer, not has_own_files))
         else:
             self._declare()
         self._shares = Shares(self.trainer, self.train.fingerprint, len(self._rows), at_random=not self.began_earlier)
@@ -257,7 +278,14 @@ class TextData(VersionedData):
         is_named = self.test_path is not None
         has_config = paths == self._paths or hub.name_in(paths[0])
         config = self._wanted.config if has_config else None
-        chosen = sources.for_testing(paths, config, self._find, is_named, self.began_earlier and not is_named)
+        found = sources.for_testing(paths, config, self._kept, is_named, self.began_earlier and not is_named)
+        division = Division({"train": found.train, "val": found.val, "test": found.left_out}, self._records)
+        # The options of training say nothing about the splits of other files.
+        other = Account(self.rules > 1, "none" if self.split_by == "none" else None, split="train")
+        division.judge(self.path, self.columns, other if is_named else self._account)
+        is_named |= all(split_of(Path(path).stem) == "test" and Path(path).is_file() for path in paths)
+        use = next(filter(division.files_for, ("test", "val")), "train") if is_named else "test"
+        chosen = division.files_for(use)
         if not chosen:
             _, held_out = self._read(model)
             if not len(held_out):
@@ -265,7 +293,7 @@ class TextData(VersionedData):
             warnings.warn(f"{self.path} {NO_TEST_SPLIT}", stacklevel=1)
             return held_out
         self._choose_context(model)
-        examples = self._examples(chosen, model, str(chosen[0]))
+        examples = self._examples(chosen, model, str(chosen[0]), division, use)
         rank_zero_info(f"Testing on {len(examples):,} examples of {listed(chosen, 3)}")
         return self._split(examples, torch.arange(len(examples)))
 
@@ -312,40 +340,46 @@ class TextData(VersionedData):
         self._context = self.context or min(CONTEXT, limit or CONTEXT)
 
     def _read(self, model: Tokenization) -> tuple[Split, Split]:
-        if self.began_earlier and self._is_described:
+        if self._rules_of_files != self.rules:
             described = self._files
             self._choose_files()
             if self._files != described:
                 rank_zero_info("this run began with an earlier release, so it keeps the files that it was trained on")
         self._choose_context(model)
-        weights = None if self.weights is None else DataWeights(self.weights)
-        examples = self._examples(self._files, model, self.path, weights)
+        self._account.refuse_logged_tables(file.absolute() for file in self._files + self._val_files)
+        tested = set(self._other_files)
+        for path in files.as_list(self.test_path) if self.test_path else ():
+            with suppress(InputError):  # it may be on the hub, or on another machine
+                found = self._kept(path, "--data.test_path", whole=False)
+                tested |= set(found.get("test") or found.get("val") or found["train"]) - {*self._files}
+        division = Division({"train": self._files, "val": self._val_files, "test": sorted(tested)}, self._records)
+        examples = self._examples(self._files, model, self.path, division, "train")
+        division.columns, division.column, division.uses, roles = examples.about["division"]
+        self._account.roles = roles | self._account.roles
         self._overlap: list[str] = []
-        if self._val_files:
-            val = self._examples(self._val_files, model, str(self._val_files[0]))
+        self._validated = self._val_files if self.val_path else division.files_for("val")
+        if self._validated:
+            val = self._examples(self._validated, model, str(self._validated[0]), division, "val")
             splits = self._split(examples, torch.arange(len(examples))), self._split(val, torch.arange(len(val)))
             self._note_overlap(examples, val)
         else:
             splits = self._hold_out(examples)
         for note in self._overlap:
             warnings.warn(note, stacklevel=1)
-        self._count_columns(splits)
+        self._note_columns(examples, division.columns)
+        self._sample = model.tokenizer.decode(splits[0].row(0)[0])[:200]
         return splits
 
-    def _count_columns(self, splits: tuple[Split, Split]) -> None:
-        """Take the use of columns from the stored examples, since cached files were not read. Warn of unused ones."""
-        self.columns = self._kind_of_columns(self.columns.names)
-        for split in splits:
-            self.columns.used.update(split.examples.about["used"])
-            self.columns.unused.update(split.examples.about["unused"])
-        for examples in {id(split.examples): split.examples for split in splits}.values():
-            rows = max(examples.about["used"].values(), default=0)
-            for doubt, count in examples.about["doubts"].items():
-                if doubt not in USUAL_IN_FEW or 2 * count > rows:
-                    warnings.warn(f"{self.path}: {count:,} row(s) {doubt}", stacklevel=1)
-        if self.columns.unused:
-            message = f"{self.path}: unused columns: {listed(map(repr, sorted(self.columns.unused)), 30)}"
-            warnings.warn(f"{message}; choose the ones to train on with --data.columns", stacklevel=1)
+    def _note_columns(self, examples: Examples, present: list[str]) -> None:
+        """Take the use of columns from the stored examples, since cached files were not read. Warn of unused inputs."""
+        used = examples.about["used"]
+        unused = {name: name.strip().lower() for name in present if name.partition(".")[0].strip().lower() not in used}
+        self._account.note("labels", (repr(name) for name in used if name in self.columns.labels))
+        self._account.note("inputs", map(repr, used))
+        self._account.note("unused columns", map(repr, unused))
+        meant = self.columns.inputs if self.columns.names is None else ["context"]
+        if doubted := [repr(name) for name in unused if unused[name] in meant]:
+            warnings.warn(f"{self.path}: {listed(doubted)} is not trained on (--data.columns)", stacklevel=1)
 
     def _note_overlap(self, train: Examples, val: Examples) -> None:
         examples = int(torch.isin(val.digests, train.digests).sum())
@@ -377,7 +411,8 @@ class TextData(VersionedData):
 
     def _reading(self, chosen: list[Path]) -> list[Any]:
         """Return what decides the examples of files besides their content and the model, as JSON values."""
-        return [self._context, self.private, self.columns.names, self.encoding]
+        cells = [self.columns.partitions.get(file) for file in chosen]
+        return [self._context, self.private, self.columns.names, self.encoding, cells]
 
     def _maker(self, model: Tokenization) -> Maker:
         return CausalMaker(model, self._context, self.private)
@@ -385,10 +420,11 @@ class TextData(VersionedData):
     def _split(self, examples: Examples, indices: Tensor) -> Split:
         return Split(examples, indices)
 
-    def _examples(
-        self, chosen: list[Path], model: Tokenization, source: str, weights: DataWeights | None = None
-    ) -> Examples:
-        """Tokenize files, or find them in the cache."""
+    def _examples(self, chosen: list[Path], model: Tokenization, source: str, division: Division, use: str) -> Examples:
+        """Tokenize the rows of files that have a use, or find them in the cache."""
+        trains = chosen is self._files
+        weights = DataWeights(self.weights) if trains and self.weights is not None else None
+        account = self._account
         maker = self._maker(model)
         before = _sizes_and_times(chosen)
 
@@ -396,28 +432,43 @@ class TextData(VersionedData):
             for file, state in _sizes_and_times(chosen).items():
                 if state != before[file]:
                     raise InputError(f"{file}: changed while it was being read; try again when it is complete")
-            counts = {"used": self.columns.used, "unused": self.columns.unused, "doubts": self.columns.doubts}
-            return {"files": list(map(str, chosen)), **counts}
+            divided = [division.columns, division.column, division.uses, account.roles]
+            counts = {"used": self.columns.used, "doubts": self.columns.doubts}
+            return {"files": list(map(str, chosen)), "division": divided, **counts}
 
         def write(folder: Path) -> None:
-            read = self._records if weights is None else weights.reader(chosen, self._records)
-            self.columns = self._kind_of_columns(self.columns.names)  # counts from 0
+            read: Any = partial(division.records, use)
+            if trains:
+                division.judge(source, self.columns, account)
+            if trains and account.judges and not self.private:  # no private example may depend on another
+                read = division.training(self.columns.doubts)
+            if trains and (division.uses or division.files["test"]) and not any(any(read(file)) for file in chosen):
+                raise InputError(f"{source}: all rows are held out; to train on them, pass --data.split all")
+            read = read if weights is None else weights.reader(chosen, read)
+            self.columns.used.clear()
+            self.columns.doubts.clear()
             maker.write(parallel.with_progress(chosen, read), folder, source, about)
 
         folder = self._cache_folder(chosen)
         if folder is None:
             examples = cache.temporary(write)
         else:
-            options = [model.identity(), *self._reading(chosen)]
+            compared = [file for own in division.files.values() for file in own] if trains else chosen
+            options = [model.identity(), *self._reading(compared), use, self.rules > 1, self.split_by, self._wanted]
+            options.append([[split_of_path(file.parts[-2:]) for file in own] for own in division.files.values()])
             if weights is not None:
                 options.append(weights.fingerprint)
-            examples = cache.cached(folder / cache.key(chosen, options, [type(maker)]), write)
+            key = cache.key(compared, [*options, division.uses], [type(maker), Account])
+            examples = cache.cached(folder / key, write)
             rank_zero_info(f"the tokens of {source} are kept in {folder}")
         notes = examples.about["notes"]
         for then, now in zip(examples.about["files"], chosen, strict=True):  # the files may have moved since
             notes[:] = [note.replace(f" at {then}", f" at {now}") for note in notes]
         for note in notes:
             warnings.warn(printable(note), stacklevel=1)  # on every rank, since each may have its own files
+        for doubt, count in examples.about["doubts"].items():
+            if doubt not in USUAL_IN_FEW or 2 * count > max(examples.about["used"].values(), default=0):
+                warnings.warn(f"{self.path}: {count:,} row(s) {doubt}", stacklevel=1)
         return examples
 
     def _cache_folder(self, chosen: list[Path]) -> Path | None:
@@ -443,7 +494,8 @@ class TextData(VersionedData):
         """Choose examples by their hashes, so that equal ones are on one side, and ranks agree without a seed."""
         distinct = candidates.unique()
         count = min(math.ceil(self.val_fraction * len(distinct)), self.max_val)
-        return torch.isin(examples.digests, distinct[:count])
+        by_prompts = self.rules > 1 and not self.private
+        return torch.isin(examples.digests, examples.of_prompts(distinct, count) if by_prompts else distinct[:count])
 
     # ------------------------------------------------------------------ reports
 
@@ -494,17 +546,14 @@ class TextData(VersionedData):
     def _sources(self, most: int) -> list[str]:
         """Name the files, and the columns if there are any."""
         train = self._on_hub.get("train") or listed(self._files, most)
-        val = self._on_hub.get("val") or listed(self._val_files, most)
-        if self.val_fraction and not self._val_files:
+        val = self._on_hub.get("val") or listed(self._validated, most)
+        if self.val_fraction and not self._validated:
             val = "held out from the training data"
         lines = [f"training: {train}; validation: {val}"]
         if self._other_files:
             lines[-1] += f"; left out: {listed(self._other_files, most)}"
-        if self.columns.used:
-            lines.append(f"columns used: {listed(map(repr, sorted(self.columns.used)), 30)}")
-            if self.columns.unused:
-                lines[-1] += f"; unused: {listed(map(repr, sorted(self.columns.unused)), 30)}"
-        return lines
+        sample = "" if self.private else f"the first example: {self._sample!r}"
+        return list(filter(None, [*lines, str(self._account), sample]))
 
     def _counts(self) -> str:
         """Return a line with the size of the data. Other ranks get it, so in a private run it does not count tokens."""

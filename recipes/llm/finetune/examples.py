@@ -226,10 +226,11 @@ class CausalMaker(Maker):
             self._note(f"are cut after {self.context} tokens (--data.context)", place)
         cut = [_up_to_last_answer(ids[:end], trained[:end]) for ids, trained in kept]
         digest = _hash_of(cut)
+        prompt = _hash_of([(ids[: trained.index(True, 1)], []) for ids, trained in cut[:1]])
         for ids, trained in cut:
             stop = self._stop(ids)
             marks = bytes(trained + [True] * len(stop))
-            yield Example(self._embedded(ids + stop, place), marks, sum(marks[1:]), digest)
+            yield Example(self._embedded(ids + stop, place), marks, sum(marks[1:]), digest, prompt)
 
     def _tokens(self, chat: Chat, place: str) -> list[Tokens]:
         from jinja2 import TemplateError

@@ -6,10 +6,12 @@ import re
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from lightning_dopt.errors import RefusalError
 
+from ..._common.account import Survey
 from ..._common.errors import InputError
 from . import preferences
 from .messages import (
@@ -86,7 +88,7 @@ class ColumnsError(InputError):
 
 
 class Columns:
-    """Chooses the columns of a row that are trained on, and counts the use of all.
+    """Chooses the columns of a row that are trained on, and counts their use.
 
     Args:
         names: One column with texts or chats, or two with prompts and answers; ``None`` recognizes the usual names.
@@ -95,6 +97,10 @@ class Columns:
         InputError: another number of names.
     """
 
+    inputs: tuple[str, ...] = (*_CHATS, *_PROMPTS, *_ANSWERS, *_SYSTEMS, *_HISTORIES, "context", "passage", "reasoning")
+    """The names of columns that may be meant for training, so that it is worth a warning if they are unused."""
+    labels: Sequence[str] = ()
+    """The names that a column of labels may have."""
     reads_documents = True
     """Whether a text file may be one document, and not only a table."""
 
@@ -102,10 +108,10 @@ class Columns:
         if names is not None and len(names) not in (1, 2):
             raise InputError(f"--data.columns={list(names)}: must be [TEXT], [CHAT] or [PROMPT,ANSWER]")
         self.names = None if names is None else [normalized(name) for name in names]
+        self.partitions: dict[Path, dict[str, str]] = {}
+        """The cells that all rows of a file have by its folders."""
         self.used: Counter[str] = Counter()
         """For each column, the rows that have taken its value."""
-        self.unused: Counter[str] = Counter()
-        """For each column, the rows that have a value in it and have not taken it."""
         self.doubts: Counter[str] = Counter()
         """The number of rows by what may not be meant in them. Each key continues "12 row(s)"."""
 
@@ -134,6 +140,10 @@ class Columns:
         if text:
             return [text]
         return []
+
+    def judge(self, source: str, survey: Survey) -> list[str]:
+        """Return the columns of a survey that are trained on, or refuse if their values leave that open."""
+        return [name for name in survey if normalized(name) in self.fit(survey)]
 
     def is_row(self, names: Iterable[str]) -> bool:
         """Check that an object of JSON with these keys is a row, and no wrapper around rows."""
@@ -184,7 +194,6 @@ class Columns:
             self.doubts[preferences.UNUSED_PAIRS] += 1
         is_rejected = is_answered and self._is_rejected(cells)
         self.used.update(cells.taken)
-        self.unused.update(cells.left.keys() | cells.shadowed)
         return None if is_rejected else record
 
     def _is_rejected(self, cells: _Cells) -> bool:
@@ -263,11 +272,7 @@ class _Cells:
     """The cells of a row that are not empty. Those that are never taken are unused."""
 
     def __init__(self, row: Mapping[str, Any]) -> None:
-        filled = {name: value for name, value in row.items() if not is_empty(value)}
-        spelled = {normalized(name): name for name in filled}
-        self.left = {name: filled[spelling] for name, spelling in spelled.items()}
-        self.shadowed = set(filled) - set(spelled.values())
-        """Columns that differ from a later one only in case."""
+        self.left = {normalized(name): value for name, value in row.items() if not is_empty(value)}
         self.taken: list[str] = []
 
     def first(self, names: Iterable[str]) -> str | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import islice, takewhile
 from pathlib import Path
@@ -35,16 +35,20 @@ _ROWS = 128
 """Rows of a parquet or Arrow file that are converted at once."""
 _LOOKED_AT = 20
 """Lines of a text file that decide whether it holds rows."""
+Admits = Callable[[dict[str, Any]], object]
+"""Takes the cells of a row, and tells whether to convert it. A document has only those of its partitions."""
 
 
-def records(file: Path, columns: Columns, encoding: str | None) -> Iterator[tuple[str, Record]]:
+def records(
+    file: Path, columns: Columns, encoding: str | None, admits: Admits | None = None
+) -> Iterator[tuple[str, Record]]:
     """Yield the texts and chats of a file, each after its place; empty rows are skipped.
 
     Raises:
         ValueError: with the file, the place and the cause.
     """
     with advising_encoding():
-        yield from _records(file, columns, encoding)
+        yield from _records(file, columns, encoding, admits or (lambda row: True))
 
 
 @contextmanager
@@ -56,12 +60,13 @@ def advising_encoding() -> Iterator[None]:
         raise InputError(f"{error}, or name its encoding, such as --data.encoding cp1252") from error
 
 
-def _records(file: Path, columns: Columns, encoding: str | None) -> Iterator[tuple[str, Record]]:
+def _records(file: Path, columns: Columns, encoding: str | None, admits: Admits) -> Iterator[tuple[str, Record]]:
+    shared = columns.partitions.get(file, {})
     kind = _format(file, columns, encoding)
     if kind not in ("parquet", "arrow"):
         columns.describe({})
     if kind == "text":
-        for piece in _pieces(lines(file, encoding, longest=_LINE), trims=True):
+        for piece in _pieces(lines(file, encoding, longest=_LINE), trims=True) if admits(shared) else ():
             yield str(file), piece
         return
     if kind in ("parquet", "arrow"):
@@ -70,9 +75,10 @@ def _records(file: Path, columns: Columns, encoding: str | None) -> Iterator[tup
         rows = json_rows.rows(file, columns, encoding)
     else:
         rows = _table(file, columns, encoding)
-    for place, row in rows:
+    for place, own in rows:
+        row = shared | own if shared and isinstance(own, dict) and own else own
         try:
-            record = columns.record(row)
+            record = columns.record(row) if admits(row if isinstance(row, dict) else shared) else None
         except ColumnsError as error:
             raise ColumnsError(f"{file}, {place}: {error}") from error
         except ValueError as error:
@@ -237,13 +243,14 @@ def _without_filling(value: Any, of_tool: bool = False) -> Any:
 
 def _table(file: Path, columns: Columns, encoding: str | None) -> Rows:
     """Read a table with commas, semicolons, tabs or bars; titles may stand above its header."""
-    table = read_table(file, columns.fit, encoding, keep_spaces=True)
+    shared = columns.partitions.get(file, {})
+    table = read_table(file, lambda names: columns.fit([*names, *shared]), encoding, keep_spaces=True)
     if columns.positions and not _has_numbered_header(table, columns):
         table = _by_position(file, columns, encoding)
     header = table.header
     if not header:
         return
-    if not columns.fit(header):
+    if not columns.fit([*header, *shared]):
         raise ColumnsError(
             f"{file}, line {table.line}: {columns.lacking(header)}; if the table has no header, pass positions from 0, "
             "such as --data.columns '[1,0]'"

@@ -95,7 +95,7 @@ def files_of(found: Selection) -> dict[str, list[Path]]:
         (_, count), rows = next(slices)
         if rows := range(rows.start, min(rows.stop, count)):
             splits[source.split].append(source.file if len(rows) == count else _slice(source.file, rows))
-    return found.rearranged(splits)
+    return splits
 
 
 def _count_rows(file: Path) -> int:

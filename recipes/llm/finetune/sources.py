@@ -10,7 +10,6 @@ from pathlib import Path
 from ..._common.data_sets import hub, names
 from ..._common.data_sets.choice import Wanted, named
 from ..._common.errors import InputError
-from ..._common.splits import split_of
 from . import files, shards
 
 Find = Callable[[str, str, bool], dict[str, list[Path]]]
@@ -27,8 +26,8 @@ class SourceFiles:
     """Files of other splits, such as those for testing."""
     on_hub: dict[str, str] = field(default_factory=dict)
     """For ``train`` and ``val``, the name of the split if it is from the hub."""
-    is_described: bool = False
-    """Whether a card or the counts in the names have decided the splits, which they did not up to 0.6.0."""
+    inner: dict[str, str] = field(default_factory=dict)
+    """See :attr:`Selection.inner`."""
 
 
 def choose(
@@ -60,15 +59,15 @@ def _local(paths: list[str], option: str, wanted: Wanted, find: Find, began_earl
     keeps_files = takes_all or len(paths) > 1 or (began_earlier and not any(wanted))
     if not keeps_files and (selection := shards.local(paths[0], found.train + found.val + found.left_out, wanted)):
         splits = shards.files_of(selection)
-        return SourceFiles(splits["train"], splits["val"], splits["test"], is_described=not any(wanted))
+        return SourceFiles(splits["train"], splits["val"], splits["test"], inner=selection.inner)
     counted = [file.as_posix() for file in found.train + found.val if names.COUNTED.search(file.name)]
     for doubt in names.doubts_about_count(counted):
         warnings.warn(doubt, stacklevel=1)
     return found
 
 
-def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool, began_earlier: bool) -> list[Path]:
-    """Return the files of the test split.
+def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool, began_earlier: bool) -> SourceFiles:
+    """Return the files to test on as those that are ``left_out``, and those whose rows may have a test split as ``train``.
 
     Args:
         paths: Local paths, or a data set of the hub.
@@ -78,17 +77,14 @@ def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool
             or else for all their files.
         began_earlier: The run has found its splits by their names alone.
     """
-    kinds = ("test", "val", "train") if is_named else ("test",)
     if name := hub.name_in(", ".join(paths)):
         data_set = shards.OnHub(name, config)
-        splits = [split for kind in kinds for split in named(data_set.splits, kind)]
-        if not splits:
-            return []
-        return shards.files_of(data_set.select(Wanted(config, splits[0]), ["train"]))["train"]
-    found = _local(paths, "--data.test_path" if is_named else "--data.path", Wanted(config), find, began_earlier)
-    if is_named or all(split_of(Path(path).stem) == "test" and Path(path).is_file() for path in paths):
-        return found.left_out or found.val or found.train
-    return found.left_out
+        for kind, use in (("test", "left_out"), ("val", "val"), ("train", "train")):
+            if (splits := named(data_set.splits, kind)) and (is_named or kind != "val"):
+                chosen = shards.files_of(data_set.select(Wanted(config, splits[0]), ["train"]))["train"]
+                return SourceFiles(**{"train": [], use: chosen})
+        return SourceFiles([])
+    return _local(paths, "--data.test_path" if is_named else "--data.path", Wanted(config), find, began_earlier)
 
 
 def _download(name: str, wanted: Wanted, with_validation: bool) -> SourceFiles:
@@ -97,7 +93,7 @@ def _download(name: str, wanted: Wanted, with_validation: bool) -> SourceFiles:
     splits = shards.files_of(selection)
     if wanted.config is not None:
         name = f"{name} ({wanted.config})"
-    found = SourceFiles(splits["train"], splits["val"])
+    found = SourceFiles(splits["train"], splits["val"], inner=selection.inner)
     found.on_hub["train"] = f"{name}, split {selection.chosen['train']}"
     if found.val:
         found.on_hub["val"] = f"split {wanted.val_split or selection.chosen['val']}"
@@ -123,4 +119,4 @@ def _with_validation(found: SourceFiles, val_path: files.Paths, find: Find) -> S
     left_out = [file for file in found.left_out + found.val if file.resolve() not in resolved]
     if not train:
         raise InputError(f"--data.val_path={val_path}: has all files of --data.path, and leaves none to train on")
-    return SourceFiles(train, val, left_out, found.on_hub, found.is_described)
+    return SourceFiles(train, val, left_out, found.on_hub, found.inner)

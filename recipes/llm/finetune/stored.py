@@ -18,7 +18,7 @@ IGNORED = -100
 
 _TOKENS = "tokens.bin"
 _INDEX = "index.bin"
-"""For each example, four 64-bit integers: its end in the file of tokens, its length, its target and its hash."""
+"""For each example, five 64-bit integers: its end in the file of tokens, its length, its target and its two hashes."""
 _ABOUT = "about.json"
 DOCUMENTS = "documents.bin"
 """For each document in the blocks of text, in their order: its hash and its number of tokens, as 64-bit integers."""
@@ -32,12 +32,14 @@ class Example(NamedTuple):
         marks: A byte for each token: whether it is trained on, or its segment in a pair of texts. Empty if all are trained on.
         target: The number of tokens with a loss, or the number of its class.
         digest: Eight bytes of a hash.
+        prompt: The same for what precedes the first answer of a chat.
     """
 
     ids: np.ndarray
     marks: bytes
     target: int
     digest: bytes
+    prompt: bytes = b""
 
 
 def write(folder: Path, examples: Iterable[Example], vocab_size: int, about: Callable[[], dict[str, Any]]) -> None:
@@ -48,6 +50,7 @@ def write(folder: Path, examples: Iterable[Example], vocab_size: int, about: Cal
         for example in examples:
             end += tokens.write(example.ids.astype(dtype).tobytes() + example.marks)
             index.write(np.array([end, len(example.ids), example.target], "<i8").tobytes() + example.digest)
+            index.write(example.prompt or example.digest)
         sizes = {_TOKENS: end, _INDEX: index.tell()}
         if (folder / DOCUMENTS).exists():
             sizes[DOCUMENTS] = (folder / DOCUMENTS).stat().st_size
@@ -80,14 +83,15 @@ class Examples:
         targets: For each example, the number of tokens with a loss, or the number of its class.
         lengths: For each example, the number of its tokens.
         digests: For each example, a hash of its tokens; the examples of one chat share theirs.
+        prompts: For each example, a hash of the prompt of its chat, or else its digest.
         documents: See :data:`DOCUMENTS`, shape (N, 2).
     """
 
     def __init__(self, folder: Path) -> None:
         self.about: dict[str, Any] = json.loads((folder / _ABOUT).read_bytes())
         self._tokens = np.memmap(folder / _TOKENS, np.uint8, "r")
-        index = torch.from_numpy(np.fromfile(folder / _INDEX, "<i8").reshape(-1, 4))
-        self._ends, self.lengths, self.targets, self.digests = index.T.contiguous()
+        index = torch.from_numpy(np.fromfile(folder / _INDEX, "<i8").reshape(-1, 5))
+        self._ends, self.lengths, self.targets, self.digests, self.prompts = index.T.contiguous()
         self.documents: np.ndarray = np.empty((0, 2), "<i8")
         if self.about["sizes"].get(DOCUMENTS):
             self.documents = np.memmap(folder / DOCUMENTS, "<i8", "r").reshape(-1, 2)
@@ -112,6 +116,21 @@ class Examples:
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
         return shifted(*self.row(index))
+
+    def of_prompts(self, candidates: Tensor, count: int) -> Tensor:
+        """Choose about ``count`` of some digests, such that the chats with one prompt are chosen together or not at all.
+
+        The first chat stands for its prompt. A prompt with very many chats, such as a greeting, is not chosen.
+        """
+        firsts = np.unique(self.digests, return_index=True)[1]
+        firsts = np.sort(firsts[np.isin(self.digests[firsts], candidates)])
+        prompts, leaders, sizes = np.unique(self.prompts[firsts], return_index=True, return_counts=True)
+        if len(prompts) < 2:
+            return candidates[:count]
+        order = self.digests[firsts[leaders]].argsort().numpy()
+        order = order[sizes[order] <= max(count, sizes.min())]
+        chosen = order[sizes[order].cumsum() - sizes[order] < count]
+        return self.digests[np.isin(self.prompts, prompts[chosen])]
 
     def fingerprint(self, indices: Tensor) -> str:
         """Return a hash of some examples, in their order."""

@@ -1,0 +1,197 @@
+"""Splits and labels are followed or asked for, each advice gives the right counts, and held-out content is not trained on."""
+
+from __future__ import annotations
+
+import warnings
+from pathlib import Path
+
+import pytest
+
+from recipes.llm.classify import LabeledTexts
+from recipes.llm.finetune import TextData
+from tests.support.layouts import MODEL, advised, image, images, sizes, texts, write
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+LABELS = ["cat", "dog"] * 6
+KINDS = ["texts", "chats", "shard"]
+
+
+@pytest.fixture(autouse=True)
+def _in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def reader(kind: str, label: str = "label", **columns: list):
+    """Write twelve rows with further columns, which repeat their values, and return what reads them."""
+    rows = []
+    for k in range(12):
+        inputs = {"chats": {"prompt": f"q{k}", "completion": "a"}, "texts": {"text": f"t{k}"}}
+        inputs |= {"table": {"file": f"{k}.png"}, "shard": {"image": image(k)}}
+        rows.append(inputs[kind] | {label: LABELS[k]} | {name: own[k // 2 % len(own)] for name, own in columns.items()})
+        if kind == "table":
+            write(f"set/{k}.png", image(k))
+    write("set/a.parquet" if kind == "shard" else "set/a.jsonl", rows)
+    if kind in ("table", "shard"):
+        return lambda **options: images("set", **options)
+    return lambda **options: texts("set", TextData if kind == "chats" else LabeledTexts, **options)
+
+
+def refusal(read, **options) -> str:
+    with pytest.raises(ValueError, match=r"--data\.") as raised:
+        read(**options)
+    return str(raised.value)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("columns", "expected"),
+    [
+        ({"split": ["train", "id_val", "ood_test"]}, [4, 4, 4]),
+        ({"Usage": ["Training", "PublicTest", "PrivateTest"]}, [4, 0, 8]),
+        ({"group": ["", "", "test"]}, [8, 0, 4]),
+        ({"meta": [{"split": "train"}, {"split": "dev"}]}, [6, 6, 0]),
+        ({"is_train": [1, 1, 0]}, [8, 0, 4]),
+        ({"isTest": [False, False, True], "split": ["train", "train", "test"]}, [8, 0, 4]),
+        ({"is_valid": [False, False, True]}, [8, 4, 0]),
+        ({"is_valid": [True, True, False]}, [12, 0, 0]),
+        ({"dataset": ["vienna", "graz"], "about": ["web development", "a test", "food"]}, [12, 0, 0]),
+        ({"about": ["web development", "a test"]}, [12, 0, 0]),
+        ({"split": ["default"], "passed_test": [0, 1]}, [12, 0, 0]),
+    ],
+)
+def test_a_column_is_judged_by_its_values(kind: str, columns: dict, expected: list[int], capsys) -> None:
+    read = reader(kind, **columns)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        assert sizes(read()) == expected
+    assert "column" not in capsys.readouterr().err + "".join(str(each.message) for each in caught)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_options_choose_among_the_splits_of_a_column(kind: str) -> None:
+    read = reader(kind, split=["train", "extra", "test"])
+    assert "--data.split A+B" in (said := refusal(read))
+    assert sizes(read(split="train")) == [4, 0, 4]
+    assert sizes(read(split="train+extra")) == [8, 0, 4]
+    assert sizes(read(split="train", val_split="extra")) == [4, 4, 4]
+    assert sizes(read(**advised(said, 1))) == sizes(read(split="all")) == [12, 0, 0]
+    assert "--data.val_split" in refusal(read, split="train", val_split="dev")
+    assert "--data.split_by" in refusal(read, split_by="fold")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_one_of_two_columns_of_splits_is_chosen(kind: str) -> None:
+    read = reader(kind, first=["train", "test"], second=["train", "train", "test"])
+    assert "--data.split_by" in refusal(read)
+    assert [sizes(read(split_by=name)) for name in ("first", "second")] == [[6, 0, 6], [8, 0, 4]]
+
+
+@pytest.mark.parametrize("kind", ["texts", "shard"])
+def test_one_of_two_columns_of_labels_is_chosen(kind: str) -> None:
+    read = reader(kind, label="target", category=["a", "b", "c"])
+    assert [label for _, label in read(**advised(refusal(read)))["train"]] == LABELS
+    assert [label for _, label in reader(kind, category=["a", "b", "c"])()["train"]] == LABELS
+
+
+@pytest.mark.parametrize("kind", ["texts", "chats", "shard"])
+def test_partitions_are_columns(kind: str) -> None:
+    for k, label in enumerate(LABELS):
+        row = {"texts": {"text": f"t{k}"}, "chats": {"prompt": f"q{k}", "answer": "a"}, "shard": {"image": image(k)}}
+        write(f"set/is_test={k // 8}/label={label}/{k}.{'parquet' if kind == 'shard' else 'csv'}", [row[kind]])
+    found = images("set") if kind == "shard" else texts("set", TextData if kind == "chats" else LabeledTexts)
+    rows = [(k, "" if kind == "chats" else label) for k, label in enumerate(LABELS)]
+    assert found == {"train": rows[:8], "val": [], "test": rows[8:]}
+
+
+@pytest.mark.parametrize("kind", ["texts", "shard"])
+def test_what_other_tools_have_discarded_is_no_data(kind: str) -> None:
+    read = reader(kind)
+    rows = [{"text": "t50", "label": "fox"} if kind == "texts" else {"image": image(50), "label": "fox"}]
+    for folder in ("_temporary/0", "$RECYCLE.BIN/S-1", "#recycle"):
+        write(f"set/{folder}/b.parquet", rows)
+    assert sizes(read()) == [12, 0, 0]
+    write("set/b.parquet", rows)
+    write("set/_delta_log/0.json", '{"remove": {"path": "b.parquet"}}')
+    for path in ("set", "set/*.parquet"):
+        with pytest.raises(ValueError, match="Delta"):
+            (texts if kind == "texts" else images)(path)
+
+
+def test_recycled_images_are_no_class() -> None:
+    for k, label in enumerate([*LABELS, "$RECYCLE.BIN", "cat/tmp"]):
+        write(f"set/{label}/{k}.png", image(k))
+    assert images("set")["train"] == list(enumerate(LABELS))
+
+
+@pytest.mark.parametrize("kind", [LabeledTexts, TextData])
+@pytest.mark.parametrize("cache", [None, "tokens"])
+def test_the_file_that_the_splits_were_cut_from_adds_nothing(kind: type, cache: str | None) -> None:
+    rows = [{"text": f"t{k}", "label": label} for k, label in enumerate(LABELS)]
+    rows = rows if kind is LabeledTexts else [{"prompt": row["text"], "completion": "a"} for row in rows]
+    for name, own in {"train": rows[:6], "val": rows[6:8], "test": rows[8:], "all": rows}.items():
+        write(f"set/{name}.jsonl", own)
+    for _ in range(2):
+        with pytest.warns(UserWarning, match=r"12 row\(s\) of all.jsonl are left out"):
+            assert sizes(texts("set", kind, cache=cache)) == [6, 2, 4]
+    write("set/test.jsonl", rows[4:6] + rows[8:])
+    assert [number for number, _ in texts("set", kind, cache=cache)["train"]] == [0, 1, 2, 3]
+
+
+def test_rows_that_are_all_held_out_can_be_trained_on() -> None:
+    read = reader("texts", split=["test"])
+    assert sizes(read(**advised(refusal(read)))) == [12, 0, 0]
+
+
+def test_the_rows_of_a_test_path_are_not_trained_on() -> None:
+    read = reader("texts")
+    write("new.csv", [{"text": f"t{k}", "label": LABELS[k]} for k in range(2)])
+    assert sizes(read(test_path="new.csv")) == [10, 0, 2]
+
+
+def test_a_named_table_is_tested_on_its_test_rows() -> None:
+    reader("texts", split=["train", "extra", "test"])
+    assert len(LabeledTexts("set", test_path="set", split="all")._read_test(MODEL)) == 4  # as `dopt test` sets them
+
+
+def test_a_held_out_document_is_not_trained_on() -> None:
+    write("set/train.jsonl", [{"text": "first"}, {"text": "second"}])
+    write("set/test.jsonl", [{"text": "second"}])
+    train, _ = TextData("set", val_fraction=0.0)._read(MODEL)
+    assert MODEL.tokenizer.decode(train.row(0)[0], skip_special_tokens=True) == "first"
+
+
+def test_copies_of_held_out_images_are_not_trained_on() -> None:
+    for split, numbers in {"train": range(8), "val": (0, 8), "test": (1, 9)}.items():
+        for k in numbers:
+            write(f"set/{split}/{LABELS[k]}/{split}{k}.png", image(k))
+        write(f"shards/{split}.parquet", [{"image": image(k), "label": LABELS[k]} for k in numbers])
+    assert images("set")["train"] == images("shards")["train"] == list(enumerate(LABELS))[2:8]
+
+
+def test_chats_with_one_prompt_stay_on_one_side() -> None:
+    prompts = [*range(20), *range(20), *[99] * 30]
+    write("a.jsonl", [{"prompt": f"q{number}", "completion": f"a{k}"} for k, number in enumerate(prompts)])
+    found = texts("a.jsonl", TextData, val_fraction=0.1)
+    assert sizes(found) == [62, 8, 0]
+    assert set(found["train"]).isdisjoint(found["val"])
+    write("b.jsonl", [{"prompt": "q99", "completion": "another"}])
+    assert sizes(texts("a.jsonl", TextData, val_path="b.jsonl")) == [40, 1, 0]
+
+
+def test_one_prompt_for_all_chats_still_trains() -> None:
+    rows = [{"prompt": "Tell 1 joke.", "completion": f"a{k}"} for k in range(10)]
+    write("set/train.jsonl", rows)
+    write("set/test.jsonl", rows[:1])
+    assert [len(split) for split in TextData("set", val_fraction=0.2)._read(MODEL)] == [7, 2]
+
+
+def test_the_account_is_printed_and_an_unused_context_is_named() -> None:
+    rows = [
+        {"id": k, "instruction": f"q{k}", "context": "c", "response": "a", "set": "test" * (k < 2)} for k in range(6)
+    ]
+    write("a.csv", rows)
+    lines = TextData("a.csv", val_fraction=0.0).preview(MODEL).splitlines()
+    assert lines[1] == "splits: 'set'; inputs: 'instruction', 'context', 'response'; unused columns: 'id'"
+    assert "q2" in lines[2]
+    with pytest.warns(UserWarning, match="'context' is not trained on"):
+        TextData("a.csv", columns=["instruction", "response"]).preview(MODEL)

@@ -1,0 +1,73 @@
+"""A drawn data set in a drawn layout, with distracting files and columns, is read as it is, or refused."""
+
+from __future__ import annotations
+
+import tempfile
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from lightning_dopt.errors import RefusalError
+from tests.support.layouts import texts, write
+from tests.support.properties import examples
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+SPELLINGS = {"train": ["train", "Training"], "val": ["val", "dev", "id_val"], "test": ["test", "ood_test", "TestSet"]}
+DISTRACTIONS = {
+    "id": lambda k: 40 - k,
+    "dataset": lambda k: ("vienna", "graz")[k % 2],
+    "about": lambda k: ("web development", "a test", "food")[k % 3],
+    "width": lambda k: 2,
+    "passed_test": lambda k: k % 2,
+    "category": lambda k: "xyz"[k // 2 % 3] if k else "w",
+}
+
+
+@st.composite
+def data_sets(draw) -> list[tuple[int, str, str]]:
+    """Draw the number, the class and the split of each example."""
+    classes = draw(st.lists(st.sampled_from(["cat", "dog", "hot dog", "0", "7"]), min_size=2, max_size=3, unique=True))
+    splits = ["train", "train", *draw(st.sampled_from([["test"], ["val", "test"], ["val"], []]))]
+    pairs = draw(st.permutations([(label, split) for label in classes for split in splits]))
+    return [(40 - k, *pair) for k, pair in zip(draw(st.permutations(range(len(pairs)))), pairs, strict=True)]
+
+
+def write_rows(draw, root: str, truth: list, inputs, ending: str, ways: list[str]) -> None:
+    """Write the rows with their splits in a column, a flag, files or partitions."""
+    names = {split: draw(st.sampled_from(own)) for split, own in SPELLINGS.items()}
+    has_val = any(split == "val" for *_, split in truth)
+    way = draw(st.sampled_from([way for way in ways if not (has_val and "is_train" in way)]))
+    column = draw(st.sampled_from(["split", "set", "Usage", "part"]))
+    label = draw(st.sampled_from(["label", "class", "target"]))
+    others = draw(st.lists(st.sampled_from(sorted(DISTRACTIONS)), unique=True, max_size=3))
+    files = {}
+    for k, (number, name, split) in enumerate(truth):
+        row = {other: DISTRACTIONS[other](k) for other in others} | inputs(number) | {label: name}
+        flag = int(split == "train")
+        row |= {"column": {column: names[split]}, "is_train": {"is_train": flag}}.get(way, {})
+        places = {"files": names[split], "split=": f"{column}={names[split]}/a", "is_train=": f"is_train={flag}/a"}
+        files.setdefault(f"{root}/{places.get(way, 'a')}.{ending}", []).append(row)
+    for file, rows in files.items():
+        write(file, rows)
+
+
+def require_truth(read, truth: list) -> None:
+    try:
+        found = read()
+    except RefusalError as error:
+        assert "may have the labels" in str(error)  # noqa: PT017  no other doubt is drawn
+        return
+    assert found == {use: sorted(each[:2] for each in truth if each[2] == use) for use in SPELLINGS}
+
+
+@examples(60)
+@given(data_sets(), st.data())
+def test_texts(truth: list, data) -> None:
+    ending = data.draw(st.sampled_from(["csv", "jsonl", "parquet"]))
+    ways = ["column", "is_train", "files", "split=", "is_train="]
+    with tempfile.TemporaryDirectory() as root:
+        write_rows(data.draw, root, truth, lambda number: {"text": f"t{number}"}, ending, ways)
+        write(f"{root}/{data.draw(st.sampled_from(['_temporary', '.trash', 'tmp']))}/a.csv", ["text,label", "t99,cat"])
+        write(f"{root}/README.md", "1 text")
+        require_truth(lambda: texts(root), truth)
