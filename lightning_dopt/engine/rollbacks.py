@@ -66,6 +66,8 @@ class Rollbacks(Writes, Carried):
         before = self._last
         written = self._take_finding()
         if written is not False:
+            assert before is not None
+            assert self._last is not None
             act = partial(self._act, step, before, self._last)
             self._findings.note(torch.as_tensor(written), act, step if is_before_forward else step + 1)
 
@@ -102,7 +104,7 @@ class Rollbacks(Writes, Carried):
     def _changed(self, before: Any, now: Any) -> set[str]:
         assert self._lines is not None
         differs = (values(before) != values(now)).cpu()[: sum(self._lines.lengths)]
-        parts = differs.split(self._lines.lengths)
+        parts = torch.split(differs, self._lines.lengths)
         return {name for name, part in zip(self._names, parts, strict=True) if part.any()}
 
     def hold(self) -> None:
