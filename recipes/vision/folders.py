@@ -20,12 +20,13 @@ from lightning_dopt.files import suffix, walk
 from .._common.account import Account
 from .._common.data_sets import layouts
 from .._common.labels import label_name
-from .._common.splits import split_of_path
+from .._common.splits import split_of, split_of_path
 from .._common.wording import listed
 from .images import PackedImages, Picture, counts_of, has_label, hash_of, select
-from .labels import Finder, LabelTable, Row, tables_among
+from .labels import LabelTable, Row
 from .masks import doubts_about_masks
 from .reading import FULL_BITS, LOOK, Look, is_image, look, read
+from .tables import Tables
 
 __all__ = ["Folder", "Picture", "examine", "fingerprint", "read", "scan"]
 
@@ -114,6 +115,8 @@ class Rules(NamedTuple):
     classes: Sequence[str] = ()
     """Names of folders that are classes, although they look like splits."""
     ignored: Sequence[str] = ()
+    level: int | None = None
+    """The number of folders above those of the classes, if the user has said it."""
 
 
 def scan(root: Path, rules: Rules, account: Account | None = None) -> Folder:
@@ -127,15 +130,15 @@ def scan(root: Path, rules: Rules, account: Account | None = None) -> Folder:
             "not a folder, a parquet file or a tar shard; unpack other archives" if root.exists() else "no such folder"
         )
         raise RefusalError(f"--data.path {root}: {cause}")
-    folder = Folder(account or Account())
-    files = {name: file for file in walk(root) if folder.account.keeps(name := _name(file, root))}
+    files = {_name(file, root): file for file in walk(root)}
     names = [name for name, file in files.items() if is_image(file.suffix)]
     others = {file: name for name, file in files.items() if not is_image(file.suffix)}
+    folder = Folder(account or Account())
     places = places_of(folder, root, names, others, rules)
     uses = folder.account.uses({split for split, label in places if label is not None})
     for name, (split, label) in zip(names, places, strict=True):
         if label is None:
-            reason = "without a class in a table" if folder.tables else "outside the folders of the classes"
+            reason = "without a class in a table" if folder.tables else "outside the classes or the lists of splits"
             folder.leave_out(reason, files[name])
         elif use := uses[split]:
             folder.splits[use].append(Picture(label, name, str(files[name])))
@@ -154,67 +157,79 @@ def places_of(
     """Return the split and the class of each image in a folder or its archive, below the first ``depth`` folders.
 
     The classes are those of the given table, else those of the folders. If these name fewer than two, tables among the
-    ``others`` do, which are files with their paths below the root.
+    ``others`` do, which are files with their paths below the root. Any table or list there or next to the root may name splits.
     """
-    labels, columns, classes, ignored = rules
-    by_folder = layouts.places({name.rpartition("/")[0] for name in names}, classes, depth)
+    account = folder.account
+    kept = {name: name.rpartition("/")[0] for name in names if account.keeps(name)}
+    by_folder = layouts.places(set(kept.values()), rules.classes, depth)
+    doubts = layouts.doubts_about_splits(by_folder, rules.classes, depth)
     # img2dataset numbers its folders, and writes a table next to each.
-    numbered = {
-        file for file, name in others.items() if file.stem.isdigit() and name.removesuffix(".parquet") in by_folder
-    }
+    numbered = {file for file in others if file.stem.isdigit() and others[file].removesuffix(".parquet") in by_folder}
     metadata = {file for file in others if file.stem.lower() == "metadata" and suffix(file) in (".jsonl", ".parquet")}
-    near = tables_among(sorted(metadata | {file for file in others if others[file].count("/") <= depth + 1}), columns)
-    has_classes = len({label for split, label in by_folder.values() if split == "train"} - {None}) > 1
-    tables = []
-    if labels is not None:
-        tables = [LabelTable(Path(labels).expanduser(), columns)]
-    elif columns is not None and not near:
-        raise RefusalError(f"--data.columns={list(columns)}: no table in {root} has them; name one with --data.labels")
-    elif columns is not None or not has_classes or {file.stem for file in numbered} - {*classes}:
-        tables = near
+    known = Tables(list(kept), others, rules.columns, account)
+    given = [known.required(Path(rules.labels).expanduser())] if rules.labels else []
+    near = known.near(root, depth, metadata)
+
+    of_folders = {split for split, _ in by_folder.values()}
+    of_folders = of_folders if len(of_folders) > 1 and account.judges else set()
+    splits = known.splits(given + near, of_folders) if account.judges else {}
+    if "train" in map(split_of, set(splits.values())) and not of_folders:
+        kept = {name: kept[name] for name in kept if name in splits}
+    has_table = given or any(table.label and table.has_header and table.file in others for table in near)
+    if account.judges and (rules.level is not None or not (has_table or rules.columns)):
+        by_folder = layouts.deeper(
+            {path: by_folder[path] for path in kept.values()}, rules.classes, rules.level, doubts
+        )
+    places = {name: by_folder[path] for name, path in kept.items()}
+
+    classes = {label for split, label in places.values() if split == "train" and label}
+    are_holders = account.judges and near and all(map(layouts.HOLDER.fullmatch, classes - {*rules.classes} or [""]))
+    lacks_classes = len(classes) < 2 or are_holders or {file.stem for file in numbered} - {*rules.classes}
+    labeled = [table for table in near if table.label and rules.level is None]
+    tables = given or [table for table in labeled if table.file in others] or (labeled if len(classes) < 2 else [])
+    if rules.columns is not None and not tables:
+        raise RefusalError(f"--data.columns={rules.columns}: no table in {root} has them; name one with --data.labels")
+    has_training = any(split_of(table.file.name) not in of_folders - {"train"} for table in tables)
+    if rules.level is None and (lacks_classes or ((given or rules.columns) and has_training)):
         # These files are meant to have the labels, so their faults are reported.
-        for file in sorted((metadata | numbered).difference(table.file for table in near)):
-            if not near or split_of_path(others[file].split("/")[:-1]) != "test":
-                LabelTable(file, columns)
-    if tables:
-        places = _by_tables(folder, tables, names, others)
+        meant = metadata | numbered | {table.file for table in near if table.has_header and not tables}
+        for file in sorted(meant.difference(table.file for table in tables)) if not given else ():
+            if not tables or split_of_path(others[file].split("/")[:-1]) != "test":
+                known.required(file)
         folder.tables += tables
-        folder.classes_from = listed(f"{table.file} ({', '.join(table.used)})" for table in folder.tables)
-    else:
-        places = [by_folder[name.rpartition("/")[0]] for name in names]
-        folder.doubts += layouts.doubts_about_splits(by_folder, classes, depth)
-    used = {table.file.resolve() for table in tables}
-    reasons = {table.file: "with labels (--data.labels)" for table in near}
+        places = _by_tables(folder, known, tables) if tables else places
+    elif account.judges:
+        known.complete(places, classes, tables)
+    folder.doubts += [] if folder.tables else doubts
+
+    used = {table.file.resolve() for table in (given + near if account.judges else folder.tables)}
     for file in (file for file in others if not used or file.resolve() not in used):
-        folder.leave_out(reasons.get(file, "without an image extension"), root / others[file])
-    kept = [name for name, (_, label) in zip(names, places, strict=True) if label and label not in ignored]
-    folder.doubts += doubts_about_masks(root, kept)
-    return places
+        folder.leave_out("without an image extension", root / others[file])
+    with_class = [name for name, (_, label) in places.items() if label and label not in rules.ignored]
+    folder.doubts += doubts_about_masks(root, with_class)
+    places |= {name: (splits[name], places[name][1]) for name in places.keys() & splits if places[name][0] == "train"}
+    return [places.get(name, ("train", None)) for name in names]
 
 
 def _name(path: Path, root: Path) -> str:
     return unicodedata.normalize("NFC", path.relative_to(root).as_posix())  # macOS stores accents apart
 
 
-def _by_tables(
-    folder: Folder, tables: Sequence[LabelTable], names: Sequence[str], others: Mapping[Path, str]
-) -> list[layouts.Place]:
-    finder = Finder(names)
+def _by_tables(folder: Folder, known: Tables, tables: Sequence[LabelTable]) -> dict[str, layouts.Place]:
     found: dict[str, Row] = {}
-    for table in tables:
-        for row in table.rows():
-            name = finder.find(row, others.get(table.file, "").rpartition("/")[0])
-            if name is None:
-                folder.leave_out("that are listed in a table but do not exist", f"{row.file} ({row.place})")
-            elif row.label:
-                first = found.setdefault(name, row)
-                if label_name(first.label) != label_name(row.label) or len({first.split, row.split} - {None}) > 1:
-                    raise RefusalError(f"{row.place}: {name} has a different class or split in {first.place}")
-                found[name] = row if row.split else first
-        if table.unused:
-            folder.doubts.append(f"{table.file}: unused columns: {listed(map(repr, table.unused))}")
-    splits = {name: row.split or split_of_path(name.split("/")[:-1], alone=True) for name, row in found.items()}
-    return [(splits.get(name) or "train", found[name].label if name in found else None) for name in names]
+    for name, row in (pair for table in tables for pair in known.rows(table)):
+        if name is None:
+            folder.leave_out("that are listed in a table but do not exist", f"{row.file} ({row.place})")
+        elif row.label:
+            first = found.setdefault(name, row)
+            if label_name(first.label) != label_name(row.label):
+                raise RefusalError(f"{row.place}: {name} has a different class in {first.place}")
+            found[name] = row if row.split else first
+    folder.classes_from = listed(f"{table.file} ({table.key}, {table.label})" for table in folder.tables)
+    # Only an earlier run takes its splits from these tables alone.
+    own = {name: split_of(row.split or "") for name, row in found.items() if not folder.account.judges}
+    splits = {name: own.get(name) or split_of_path(name.split("/")[:-1], alone=True) for name in found}
+    return {name: (splits[name] or "train", row.label) for name, row in found.items()}
 
 
 def examine(folder: Folder, root: Path, check: bool, bits: int | None = None) -> None:

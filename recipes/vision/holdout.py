@@ -76,12 +76,12 @@ def _with_several_labels(labels: np.ndarray, content: np.ndarray) -> np.ndarray:
     return content[1:][(content[1:] == content[:-1]) & (labels[1:] != labels[:-1])]
 
 
-def copies_of_held_out(train: Sequence[Picture], content: Mapping[str, np.ndarray]) -> np.ndarray:
-    """Mark the images for training that another split has, too.
+def copies_of_held_out(train: Sequence[Picture], content: Mapping[str, np.ndarray], more: np.ndarray) -> np.ndarray:
+    """Mark the images for training that another split has, or ``more`` images for testing.
 
     If a class would lose all, only testing counts.
     """
-    tested = _is_among(content["train"], content["test"])
+    tested = _is_among(content["train"], np.concatenate([content["test"], more]))
     held = tested | _is_among(content["train"], content["val"])
     return tested if held.any() and labels_of(select(train, ~held))[0] != labels_of(train)[0] else held
 

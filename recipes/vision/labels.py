@@ -1,4 +1,4 @@
-"""Take the classes of images from a table with a row for each file."""
+"""Take the classes and the splits of images from a table or a list with a row for each file."""
 
 from __future__ import annotations
 
@@ -6,40 +6,37 @@ import json
 import math
 import re
 import unicodedata
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from functools import lru_cache
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
+from itertools import chain, islice
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import Table, lines, read_table, suffix
 
+from .._common.account import Account, Survey, cells_of, require_one_label, tally
 from .._common.data_sets.formats import table_rows
 from .._common.labels import label_name, single_label
-from .._common.splits import split_of, split_of_path
+from .._common.splits import split_in, split_of, split_of_path
 from .._common.wording import listed
+from .lists import read_list
+from .masks import is_mask
+from .reading import is_image
 
-_FILES = (
-    "file",
-    "filename",
-    "filepath",
-    "path",
-    "image",
-    "imagepath",
-    "imagename",
-    "imagefile",
-    "imageid",
-    "img",
-    "id",
-    "key",
-)
+_IDS = ("id", "key")
+"""These may also number the rows."""
+_FILES = ("file", "filename", "filepath", "path", "image", "imagepath", "imagename", "imagefile", "imageid", "img")
 _LABELS = ("label", "labels", "class", "classname", "category", "target", "species", "breed", "diagnosis")
-LABELS = (*_LABELS, "cls", "finelabel")
+LABELS = (*_LABELS, "cls", "finelabel", "dx")
 SPLITS = ("split", "set", "subset", "dataset", "datasets")
 _OF_OBJECTS = (".jsonl", ".ndjson", ".parquet")
 """The tables with values of any type."""
+_SAMPLE = 1000
+"""The rows of a table that tell which column has the files."""
 
 
 @dataclass(frozen=True)
@@ -53,64 +50,131 @@ class Row:
 
 
 class LabelTable:
-    """A table with a column of files, a column of classes, and optionally one of splits.
+    """A table or a list with a column of files, and optionally one of classes and one of splits.
 
     Args:
-        file: A CSV file, in any dialect of :func:`lightning_dopt.files.read_table`, or a JSONL or parquet file.
-        columns: The names of the first two; ``None`` recognizes the usual ones.
+        file: A CSV file, in any dialect of :func:`lightning_dopt.files.read_table`, a JSONL or parquet file, or a list.
+        columns: The names or positions of the first two; ``None`` recognizes them.
+        images: The :func:`file_names` of the images, by which a column of files is known. Without them only names count.
 
     Raises:
-        ValueError: the file cannot be read, or lacks these columns.
+        ValueError: the file cannot be read.
     """
 
-    def __init__(self, file: Path, columns: Sequence[str] | None) -> None:
+    def __init__(self, file: Path, columns: Sequence[str] | None, images: Collection[str] = ()) -> None:
         self.file, self._columns = file, columns
         self._unit = "row" if suffix(file) == ".parquet" else "line"
-        self._table = self._of_objects() if suffix(file) in _OF_OBJECTS else read_table(file, self._find)
-        header = self._table.header
-        self._places = self._find(header)
-        if not self._places:
-            raise RefusalError(
-                f"{file}, {self._unit} {self._table.line}: the columns are {listed(map(repr, header))}; "
-                "name those of the files and the classes with --data.columns '[FILE,LABEL]'"
-            )
-        self.used = [header[k] for k in self._places]
-        self.unused = [name for name in header if name and name not in self.used]
+        self._table = table = self._open(images)
+        self.has_header = bool(table.line)
+        self.key, self.label = self._named(table.header)
+        self.fitting: list[str] = []
+        """The columns whose values name the images best."""
+        if images:
+            sample = list(islice(table.rows, _SAMPLE if self.has_header else None))
+            table.rows = chain(sample, table.rows)
+            self._judge([dict(zip(table.header, map(str, cells), strict=False)) for _, cells in sample], images)
 
-    def _of_objects(self) -> Table:
-        """Open a table whose rows may lack columns. Only the columns in use are turned into text."""
-        header = list(dict.fromkeys(name for _, row in _objects(self.file) for name in row))
+    def _open(self, images: Collection[str]) -> Table:
+        if suffix(self.file) in _OF_OBJECTS:
+            header = list(dict.fromkeys(name for _, row in _objects(self.file) for name in row))
+            rows: Any = ((number, list(map(row.get, header))) for number, row in _objects(self.file))
+            return Table(header, 1, "", rows)
+        if suffix(self.file) != ".mat":
+            table = read_table(self.file, lambda names: all(self._named(names)))
+            is_row = any(is_image(Path(cell).suffix) or _base(cell) in images for cell in table.header)
+            if not images or all(self._named(table.header)) or (is_table(self.file.name) and not is_row):
+                return table
+        return read_list(self.file)
 
-        def cells() -> Iterator[tuple[int, list[str]]]:
-            for number, row in _objects(self.file):
-                try:
-                    yield number, [name_in(row.get(name), name) if name in self.used else "" for name in header]
-                except ValueError as error:
-                    raise RefusalError(f"{self.file}, {self._unit} {number}: {error}") from error
+    def _named(self, header: list[str]) -> list[str | None]:
+        """Return the columns of the files and of the classes, by their names."""
+        wanted = ((*_FILES, *_IDS), LABELS) if self._columns is None else [[name] for name in self._columns]
+        return [column_among(header[::-1], names) for names in wanted]
 
-        return Table(header, 1, "", cells())
+    def _judge(self, rows: list[dict[str, str]], images: Collection[str]) -> None:
+        """Find the column of the files by its values. Bare numbers and words count only if most of them name images."""
+        ranks = {}
+        for name in filter(None, self._table.header):
+            found = {row[name] for row in rows if _base(row.get(name, "")) in images}
+            if 2 * len(found) > len(rows) or any("/" in file or is_image(file) for file in found):
+                ranks[name] = not all(map(str.isdigit, found)), len(found)
+        best = [name for name in ranks if ranks[name] == max(ranks.values())]
+        is_settled = (self._columns and self.key and self.label) or (self.key in best and _key(self.key) not in _IDS)
+        # Two columns with the same files are one choice.
+        self.fitting = (
+            best[:1]
+            if is_settled
+            else [*{tuple(Path(row.get(name, "")).stem for row in rows): name for name in best}.values()]
+        )
+        if self.fitting and not is_settled:
+            self.key = self.fitting[0]
+        if self.key == "0" and self._columns is None and not all(split_of(row.get("1", "train")) for row in rows):
+            self.label = "1"
 
-    def _find(self, header: list[str]) -> list[int]:
-        """Return the places of the columns, or none."""
-        names = [_key(name) for name in header]
-        wanted = (_FILES, LABELS) if self._columns is None else [[_key(name)] for name in self._columns]
-        files, labels, splits = ([names.index(n) for n in known if n in names][:1] for known in (*wanted, SPLITS))
-        return files + labels + splits if files and labels else []
-
-    def rows(self) -> Iterator[Row]:
-        """Read the rows, once. A split comes from its column, or else from the name of the table."""
+    @cached_property
+    def _rows(self) -> dict[str, dict[str, Any]]:
         table = self._table
         width = max(k for k, name in enumerate(table.header) if name) + 1
+        rows = {}
         for line, cells in table.rows:
             place = f"{self.file}, {self._unit} {line}"
             if len(cells) < width or any(cell.strip() for cell in cells[len(table.header) :]):
                 raise RefusalError(f"{place}: {len(cells)} fields, the header has {width}")
-            file, label, *split = (unicodedata.normalize("NFC", cells[k].strip()) for k in self._places)
-            if any(split) and split_of(split[0]) is None:
-                raise RefusalError(
-                    f"{place}: {split[0]!r} in {self.used[2]!r} is not one of the splits train, val and test"
-                )
-            yield Row(place, file.replace("\\", "/"), label, split_of(split[0] if any(split) else self.file.name))
+            rows[place] = dict(reversed([*zip(table.header, cells, strict=False)]))
+        return rows
+
+    def require_labels(self) -> LabelTable:
+        """Refuse a table that is meant to have the classes, but lacks the columns."""
+        if not (self.key and self.label):
+            raise RefusalError(
+                f"{self.file}, {self._unit} {self._table.line or 1}: the columns are {listed(map(repr, self._table.header))}; "
+                "name those of the files and the classes with --data.columns '[FILE,LABEL]'"
+            )
+        return self
+
+    def rows(self, account: Account, with_labels: bool = True) -> Iterator[Row]:
+        """Read the rows. A split comes from its column, or else from the name of the table."""
+        survey: Survey = defaultdict(Counter)
+        for row in self._rows.values() if account.judges else ():
+            tally(survey, row)
+        if len(self.fitting) > 1:
+            advice = f"choose one, as with --data.columns '[{self.fitting[1]},{self.label or 'LABEL'}]'"
+            raise RefusalError(f"{self.file}: both {self.fitting[0]!r} and {self.fitting[1]!r} name images; {advice}")
+        if with_labels and self._columns is None:
+            require_one_label(self.file, survey, [*columns_among(survey, LABELS)], self.key)
+        is_chosen = account.split_by is None or self.file.match(account.split_by)
+        judge = replace(account, split_by=None) if is_chosen else account
+        column = judge.split_column(self.file, survey, [self.key, self.label])
+        column = column if account.judges else column_among(self._table.header[::-1], SPLITS) or ""
+        account.note(
+            "unused columns", (repr(name) for name in survey if with_labels and name not in (self.key, self.label))
+        )
+        default = (split_of(self.file.name) if is_chosen else None) or (column and account.judges and "train") or None
+        for place, row in self._rows.items() if with_labels or column or default else ():
+            try:
+                file, label = (self._text(row, name) for name in (self.key, self.label if with_labels else None))
+            except ValueError as error:
+                raise RefusalError(f"{place}: {error}") from error
+            yield Row(
+                place,
+                file.replace("\\", "/"),
+                label,
+                split_in(column, cells_of(row).get(column, "") if column else "") or default,
+            )
+
+    def _text(self, row: dict[str, Any], column: str | None) -> str:
+        if column and suffix(self.file) in _OF_OBJECTS:
+            return name_in(row[column], column)
+        return unicodedata.normalize("NFC", row[column].strip()) if column else ""
+
+
+def file_names(names: Iterable[str]) -> set[str]:
+    """Return what the path of each image may end with in a table."""
+    return {name for file in map(_base, names) for name in (file, file.rpartition(".")[0])}
+
+
+def _base(name: str) -> str:
+    return unicodedata.normalize("NFC", name.replace("\\", "/").rpartition("/")[2].strip()).casefold()
 
 
 def _objects(file: Path) -> Iterator[tuple[int, dict[str, Any]]]:
@@ -166,16 +230,15 @@ def is_table(name: str) -> bool:
     return suffix(name) in (".csv", ".tsv", *_OF_OBJECTS) and "submission" not in Path(name).name.lower()
 
 
-def tables_among(files: Sequence[Path], columns: Sequence[str] | None) -> list[LabelTable]:
-    """Open those of some files that are tables of labels."""
+def tables_among(
+    files: Iterable[Path], columns: Sequence[str] | None, images: Collection[str] = ()
+) -> list[LabelTable]:
+    """Open those of some files that name images, or whose columns are named so."""
     found = []
     for file in files:
-        if is_table(file.name):
-            try:
-                found.append(LabelTable(file, columns))
-            except ValueError:  # it is named among the files that are left out
-                continue
-    return found
+        with suppress(ValueError, OSError):  # it is named among the files that are left out
+            found.append(LabelTable(file, columns, images))
+    return [table for table in found if table.fitting or (table.key and table.label)]
 
 
 class Finder:
@@ -206,7 +269,7 @@ class Finder:
         Raises:
             ValueError: several images fit equally well.
         """
-        parts = PurePosixPath(row.file.casefold()).parts or ("",)
+        parts = PurePosixPath(row.file.casefold().lstrip("/")).parts or ("",)
         own = PurePosixPath(folder.casefold()).parts
         # The path from the table's folder fits best, then one that ends like the row's, then the longest that the row's ends with.
         shorter = (self._by_path.get(parts[start:]) for start in range(1, len(parts)))
@@ -214,13 +277,13 @@ class Finder:
         if not candidates:
             return None
 
-        def fit(candidate: str) -> tuple[bool, bool]:
+        def fit(candidate: str) -> tuple[bool, ...]:
             *above, _ = candidate.casefold().split("/")
-            in_split = split_of_path(above) == (row.split or split_of_path(own) or "train")
-            return in_split, candidate.endswith(row.file)
+            in_split = split_of_path(above) == (split_of(row.split or "") or split_of_path(own) or "train")
+            return in_split, candidate.endswith(row.file), len(candidates) > 1 and not is_mask(candidate)
 
         ranked = sorted(((fit(candidate), candidate) for candidate in candidates), reverse=True)
-        if len(ranked) > 1 and ranked[0][0] == ranked[1][0]:
+        if len(ranked) > 1 and ranked[0][0] == ranked[1][0] and ranked[0][1].lower() != ranked[1][1].lower():
             raise RefusalError(f"{row.place}: {row.file!r} may be {ranked[1][1]} or {ranked[0][1]}: write its path")
         return ranked[0][1]
 

@@ -22,7 +22,7 @@ def doubts_about_masks(root: Path, names: Sequence[str]) -> list[str]:
     has_stem = any(stem in text for stem in _STEMS)
     if not has_stem or not any(map(_MASK.fullmatch, set(re.findall("[a-z]{2,}", text)))):
         return []
-    masks = [name for name in names if any(map(_MASK.fullmatch, _words(name)))]
+    masks = list(filter(is_mask, names))
     by_name = {_without_kind(name): name for name in {*names} - {*masks}}
     by_place = {_without_folder(name): name for name in by_name.values()}
     pairs = []
@@ -40,6 +40,11 @@ def doubts_about_masks(root: Path, names: Sequence[str]) -> list[str]:
     doubt = f"{len(pairs):,} file(s) are treated as images of their own, but look like masks"
     remedy = "move them out of the folder; for segmentation, train your own LightningModule with any strategy"
     return [f"{doubt}, such as {root / mask} for {root / counterpart}: {remedy}"]
+
+
+def is_mask(name: str) -> bool:
+    """Check whether a path has a word such as ``trimaps``."""
+    return any(map(_MASK.fullmatch, _words(name)))
 
 
 def _words(name: str) -> list[str]:

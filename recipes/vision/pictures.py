@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -26,6 +28,7 @@ from .._common import resuming
 from .._common.account import Account
 from .._common.classifier import build_network
 from .._common.continuing import continuing, loader_class, skipping_trained
+from .._common.data_sets import hub
 from .._common.data_sets.choice import Wanted
 from .._common.data_sharing import (
     Shares,
@@ -76,8 +79,9 @@ class PictureFolder(VersionedData):
             read, and the model has three channels even if all images are gray.
         num_workers: Loader processes per rank; ``None`` means none for a CPU, and up to 8 otherwise.
         seed: Seed of the split and of the order.
-        labels: A table of files and their classes. ``None`` looks for one, unless the subfolders are classes.
-        columns: The columns of the files and of the classes in it, or in shards. ``None`` recognizes the usual names.
+        labels: A table of files and their classes, or the level of the folders that are classes: ``CLASS/``, ``*/CLASS/``
+            and so on. ``None`` judges the folders and the tables.
+        columns: The names or positions of the columns of files and classes in it, or in shards. ``None`` recognizes them.
         channels: 1 or 3; ``None`` means 1 if the images of all ranks are gray.
         bits: The bits in use in 16-bit gray images, such as 12. ``None`` takes those of the brightest image.
         aa: An augmentation policy of timm, such as ``rand-m9-mstd0.5``. That one is RandAugment.
@@ -91,7 +95,7 @@ class PictureFolder(VersionedData):
         config: The configuration of a data set in shards.
         split: Its split for training, such as ``train[:1000]``.
         val_split: Its split for validation; ``None`` takes one that is named so.
-        split_by: The column of shards that has the splits, or ``none``. ``None`` recognizes it by its values.
+        split_by: The column that has the splits, a pattern of the lists that do, or ``none``. ``None`` recognizes them.
     """
 
     def __init__(
@@ -107,7 +111,7 @@ class PictureFolder(VersionedData):
         num_workers: int | None = None,
         seed: int = 0,
         labels: str | None = None,
-        columns: list[str] | None = None,
+        columns: list[str | int] | None = None,
         channels: int | None = None,
         bits: int | None = None,
         aa: str | None = None,
@@ -149,7 +153,8 @@ class PictureFolder(VersionedData):
         self._is_packed = False
         self._separates_copies = True
         """Whether copies of an image are held out together. Runs of earlier releases continue without that."""
-        self.labels, self.columns, self.split_by = labels, columns, split_by
+        self.labels, self.split_by = labels, split_by
+        self.columns = columns and [str(column) for column in columns]
         self._typed_classes = classes
         self._given = None if classes is None else spelled(classes, ())
         self._given_bits = bits
@@ -244,6 +249,7 @@ class PictureFolder(VersionedData):
         test_path = self.test_path if stage == "test" else None
         path = test_path or self.path
         root = Path(path).expanduser()
+        tested = self._tested_elsewhere() if stage != "test" else np.zeros(0, np.uint64)
         folder = self._scan(path, stage, is_for_test=bool(test_path))
         if folder.classes_from is not None:
             folder.unify_labels(self._given or ())
@@ -256,7 +262,7 @@ class PictureFolder(VersionedData):
             folders.examine(folder, root, self.check, self._given_bits)
         splits = folder.splits
         self._origins = {split: _origin(pictures, folder) for split, pictures in splits.items()}
-        self._hold_out(folder)
+        self._hold_out(folder, tested)
         if stage == "fit" and not splits["train"]:
             place = "files that are named so" if self._is_packed else "train/CLASS/"
             other = "val" if splits["val"] else "test"
@@ -280,21 +286,32 @@ class PictureFolder(VersionedData):
         unnamed = {*(self._given or ()), *self.ignore_labels}.difference(*found.classes.values())
         if self.began_earlier or any(map(str.isdigit, unnamed)):  # the model or the options know classes by number
             found.classes = {}
-        rules = folders.Rules(self.labels, self.columns, self._given or (), self.ignore_labels)
+        level = self.labels.count("*") if self.labels and re.fullmatch(r"(\*/)*CLASS/?", self.labels) else None
+        table = self.labels if level is None else None
+        rules = folders.Rules(table, self.columns, self._given or (), self.ignore_labels, level)
         if not self._is_packed:
             return folders.scan(Path(path).expanduser(), rules, account)
         if self.weights is not None:
             raise InputError(f"--data.weights={self.weights}: is for folders of image files, and {path} has shards")
         version = max(self.rules, is_for_test)
-        options = shard_index.Options(self.columns, self.check, True, self.labels is not None, version, split_by)
+        options = shard_index.Options(self.columns, self.check, True, table is not None, version, split_by)
         return shards.scan(found, options, self.cache, rules, account)
 
-    def _hold_out(self, folder: Folder) -> None:
+    def _tested_elsewhere(self) -> np.ndarray:
+        """Return the hashes of the images of a local ``test_path``."""
+        if self.rules > 1 and self.test_path and self.test_path != self.path and not hub.name_in(self.test_path):
+            with suppress(ValueError):  # it may be on another machine, and `dopt test` reports its faults
+                folder = self._scan(self.test_path, "test", is_for_test=True)
+                folder.keep_for_testing()
+                return holdout.contents(folder.splits, reads_all=True)["test"]
+        return np.zeros(0, np.uint64)
+
+    def _hold_out(self, folder: Folder, tested: np.ndarray) -> None:
         """Leave out the copies of held-out images, and make a validation split unless there is one."""
         splits = folder.splits
         holds_out = bool(self.val_fraction and splits["train"] and not splits["val"])
-        content = holdout.contents(splits, reads_all=holds_out and not self.began_earlier)
-        if self.rules > 1 and (copies := holdout.copies_of_held_out(splits["train"], content)).any():
+        content = holdout.contents(splits, reads_all=(holds_out and not self.began_earlier) or tested.size > 0)
+        if self.rules > 1 and (copies := holdout.copies_of_held_out(splits["train"], content, tested)).any():
             for image in select(splits["train"], copies):
                 folder.leave_out("that validation or testing has, too", image.file)
             splits["train"], content["train"] = select(splits["train"], ~copies), content["train"][~copies]

@@ -10,7 +10,7 @@ from typing import Any, BinaryIO
 
 from .._common.data_sets import tar
 from .._common.data_sets.formats import format_of, table_rows
-from . import labels
+from . import labels, lists
 from .reading import is_image
 
 
@@ -40,7 +40,8 @@ def rows(file: Path, columns: Sequence[str] | None) -> Iterator[dict[str, Any]]:
             return
         for member in members:
             key, ending = posixpath.splitext(member.name)
-            content = member.read(stream) if is_image(ending) or labels.is_table(member.name) else None
+            is_read = is_image(ending) or labels.is_table(member.name) or lists.is_list(member.name)
+            content = member.read(stream) if is_read else None
             yield {"__key__": key, "__path__": member.name, ending[1:]: content}
 
 

@@ -23,7 +23,7 @@ from .._common.wording import listed
 from . import folders, shard_index
 from .folders import Folder
 from .images import PackedImages, Picture, Shard
-from .labels import tables_among
+from .labels import is_table, tables_among
 from .shard_index import Index, Options
 
 Indexed = list[tuple[Source, Index]]
@@ -70,7 +70,8 @@ def _read_as_folder(folder: Folder, archives: Indexed, rules: folders.Rules) -> 
     names = [name for _, index in archives for name in index.about.keys]
     others = {index.folder / place: name for _, index in archives for name, place in index.about.others.items()}
     # A table of labels lies within the data's folder, although the images may all lie deeper.
-    depth = min([depth, *(others[table.file].count("/") for table in tables_among(list(others), rules.columns))])
+    tables = tables_among((file for file in others if is_table(file.name)), rules.columns)
+    depth = min([depth, *(others[table.file].count("/") for table in tables)])
     with _naming_tables(folder, archives):
         places = folders.places_of(folder, archives[0][0].file, names, others, rules, depth)
     distinct: dict[layouts.Place, int] = defaultdict(count().__next__)

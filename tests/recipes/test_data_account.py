@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from tests.support.layouts import MODEL, advised, image, images, sizes, texts, w
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 LABELS = ["cat", "dog"] * 6
-KINDS = ["texts", "chats", "shard"]
+KINDS = ["texts", "chats", "table", "shard"]
 
 
 @pytest.fixture(autouse=True)
@@ -86,7 +87,7 @@ def test_one_of_two_columns_of_splits_is_chosen(kind: str) -> None:
     assert [sizes(read(split_by=name)) for name in ("first", "second")] == [[6, 0, 6], [8, 0, 4]]
 
 
-@pytest.mark.parametrize("kind", ["texts", "shard"])
+@pytest.mark.parametrize("kind", ["texts", "table", "shard"])
 def test_one_of_two_columns_of_labels_is_chosen(kind: str) -> None:
     read = reader(kind, label="target", category=["a", "b", "c"])
     assert [label for _, label in read(**advised(refusal(read)))["train"]] == LABELS
@@ -101,6 +102,64 @@ def test_partitions_are_columns(kind: str) -> None:
     found = images("set") if kind == "shard" else texts("set", TextData if kind == "chats" else LabeledTexts)
     rows = [(k, "" if kind == "chats" else label) for k, label in enumerate(LABELS)]
     assert found == {"train": rows[:8], "val": [], "test": rows[8:]}
+
+
+def test_a_row_number_is_no_file() -> None:
+    for k in range(12):
+        write(f"set/{k}.png", image(k))
+    truth = list(enumerate(LABELS))
+    write("set/a.csv", [{"id": 11 - k, "photo": f"{k}.png", "label": label} for k, label in truth])
+    assert images("set")["train"] == truth
+    write("set/a.csv", [{"id": 11 - k, "photo": k, "label": label} for k, label in truth])
+    assert images("set", **advised(refusal(lambda: images("set"))))["train"] == truth
+
+
+def test_a_table_that_contradicts_the_folders_is_chosen_or_not() -> None:
+    for k in range(12):
+        write(f"set/{('north', 'south')[k // 6]}/{k}.png", image(k))
+    write("set/a.csv", [{"file": f"{k}.png", "label": label} for k, label in enumerate(LABELS)])
+    said = refusal(lambda: images("set"))
+    assert images("set", **advised(said))["train"] == list(enumerate(LABELS))
+    assert Counter(label for _, label in images("set", **advised(said, 1))["train"]) == {"north": 6, "south": 6}
+
+
+@pytest.mark.parametrize(
+    ("pattern", "outcome"),
+    [
+        ("fold{half}/{label}", "read"),
+        ("images/train/{label}", "read"),
+        ("train/images/{label}", "read"),
+        ("{label[0]}/{label}", "read"),
+        ("{label}/202{half}", "read"),
+        ("{label}/clip{k}", "read"),
+        ("site_{half}/{label}", "refused"),
+        ("202{half}/{label}", "refused"),
+        ("{place}/{label}", "warned"),
+    ],
+)
+def test_the_level_of_the_classes(pattern: str, outcome: str, capsys) -> None:
+    for k, label in enumerate(LABELS):
+        write(f"set/{pattern.format(k=k, half=k // 6, label=label, place=('rome', 'oslo')[k // 6])}/{k}.png", image(k))
+    if outcome == "read":
+        assert images("set")["train"] == list(enumerate(LABELS))
+        assert "warning" not in capsys.readouterr().err
+        return
+    said = refusal(lambda: images("set")) if outcome == "refused" else images("set") and capsys.readouterr().err
+    assert images("set", **advised(said, 1))["train"] == list(enumerate(LABELS))
+    assert {label for _, label in images("set", **advised(said))["train"]}.isdisjoint(LABELS)
+    assert "warning" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("names", [["train_ids.npy", "test_ids.npy"], ["splits.json"]])
+def test_lists_that_are_not_understood_stop_a_run(names: list[str]) -> None:
+    for k, label in enumerate(LABELS):
+        write(f"set/{label}/{k}.png", image(k))
+    for name in names:
+        write(f"set/{name}", "[1, 2]")
+    assert sizes(images("set", **advised(refusal(lambda: images("set"))))) == [12, 0, 0]
+    write("set/train.txt", [f"{label}/{k}.png" for k, label in enumerate(LABELS[:8])])
+    write("set/test.txt", [f"{label}/{k}.png" for k, label in enumerate(LABELS[8:], 8)])
+    assert sizes(images("set")) == [8, 0, 4]
 
 
 @pytest.mark.parametrize("kind", ["texts", "shard"])
@@ -151,6 +210,12 @@ def test_the_rows_of_a_test_path_are_not_trained_on() -> None:
 def test_a_named_table_is_tested_on_its_test_rows() -> None:
     reader("texts", split=["train", "extra", "test"])
     assert len(LabeledTexts("set", test_path="set", split="all")._read_test(MODEL)) == 4  # as `dopt test` sets them
+
+
+def test_the_images_of_a_test_path_are_not_trained_on() -> None:
+    read = reader("shard")
+    write("new/cat/0.png", image(0))
+    assert sizes(read(test_path="new")) == [11, 0, 0]
 
 
 def test_a_held_out_document_is_not_trained_on() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import tempfile
 
 import pytest
@@ -9,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lightning_dopt.errors import RefusalError
-from tests.support.layouts import texts, write
+from tests.support.layouts import image, images, texts, write
 from tests.support.properties import examples
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
@@ -71,3 +72,39 @@ def test_texts(truth: list, data) -> None:
         write(f"{root}/{data.draw(st.sampled_from(['_temporary', '.trash', 'tmp']))}/a.csv", ["text,label", "t99,cat"])
         write(f"{root}/README.md", "1 text")
         require_truth(lambda: texts(root), truth)
+
+
+@examples(120)
+@given(data_sets(), st.data())
+def test_images(truth: list, data) -> None:
+    draw = data.draw
+    layout = draw(st.sampled_from(["folders", "lists", "table", "shards"]))
+    holder = draw(st.sampled_from(["", "images/", "fold{}/"]))
+    with tempfile.TemporaryDirectory() as parent:
+        root = path = f"{parent}/set"
+        names = {}
+        for number, label, split in truth if layout != "shards" else ():
+            folders = {"folders": f"{split}/{label}/", "lists": f"{label}/", "table": ""}[layout]
+            names[number] = f"{folders}{number}"
+            write(f"{root}/{holder.format(number % 2)}{names[number]}.png", image(number))
+        if layout == "lists":
+            place = draw(st.sampled_from(["", "meta/", "../", "../splits/"]))
+            line = draw(st.sampled_from(["{}", "{}.png", "{}.png 3", "./{}.png\t1"]))
+            for use in {split for *_, split in truth}:
+                file = f"{root}/{place}{draw(st.sampled_from(SPELLINGS[use]))}.txt"
+                write(file, [line.format(names[number]) for number, _, split in truth if split == use])
+        elif layout == "table":
+            key = draw(st.sampled_from(["file", "photo", "image_id"]))
+            ways = ["column", "is_train", "files"]
+            write_rows(
+                draw, root, truth, lambda number: {key: f"{number}.png"}, draw(st.sampled_from(["csv", "jsonl"])), ways
+            )
+        elif layout == "shards":
+            ways = ["column", "is_train", "files", "split=", "is_train="]
+            write_rows(draw, root, truth, lambda number: {"image": image(number)}, "parquet", ways)
+        write(f"{root}/$RECYCLE.BIN/99.png", image(99))
+        write(f"{root}/labels.txt", ["cat", "dog"])
+        write(f"{parent}/test_scores.csv", ["step,loss", "1,0.5"])
+        if layout != "shards" and draw(st.booleans()) and not (layout == "lists" and ".." in place):
+            path = shutil.make_archive(f"{parent}/all", "tar", parent, "set")
+        require_truth(lambda: images(path, cache=f"{parent}/.cache"), truth)

@@ -113,9 +113,8 @@ def test_classes_from_tables(files: str, tables: dict, options: dict, read: str)
     ("table", "said"),
     [
         ("file,label\n1.png,a", "line 2: '1.png' may be x/1.png or y/1.png"),
-        ("file,label\nx/1.png,a\nx/1,b", "line 3: x/1.png has a different class or split in a.csv, line 2"),
+        ("file,label\nx/1.png,a\nx/1,b", "line 3: x/1.png has a different class in a.csv, line 2"),
         ("file,label\nx/1.png,a,b", "line 2: 3 fields, the header has 2"),
-        ("file,label,split\nx/1.png,a,later", "line 2: 'later' in 'split' is not one of the splits"),
         ("a,b\n1,2", "line 1: the columns are 'a', 'b'"),
     ],
 )

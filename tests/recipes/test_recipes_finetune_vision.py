@@ -121,7 +121,7 @@ def test_splits_come_from_folders_or_from_each_class(tmp_path: Path) -> None:
     [
         ({}, {}, "no such folder"),
         ({".": 2}, {}, r"no images in subfolders.*2 file\(s\) outside"),
-        ({"photos/a": 2, "photos/b": 2}, {}, "only one class, 'photos'.*or name .*photos$"),
+        ({"pets/a": 2, "pets/b": 2}, {}, "only one class, 'pets'.*or name .*pets$"),
         ({"set/train/a": 2, "set/val/a": 2}, {}, "'set' holds the classes"),
         ({"val/a": 1, "val/b": 1}, {}, "no images for training"),
         ({"a": 2, "b": 2}, {"classes": ["a", "c"]}, "does not list the folder 'b'"),

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from functools import cache
 from itertools import count
 from pathlib import PurePosixPath
 
+from ..errors import InputError
 from ..splits import split_of, split_of_path
 from ..wording import listed
 
@@ -15,6 +17,9 @@ Place = tuple[str, str | None]
 """The split of an image, and its class if a folder names one."""
 FIGURES = 3
 """The images that may lie next to the data, such as those of a README."""
+HOLDER = re.compile(r"(?i)(.*[\W_])?(fold|batch|shard|chunk|(jpeg)?images|imgs|photos|data)([\W_]?(part)?[\W_]?\d+)?")
+"""The name of a folder that says nothing of what its images show."""
+_NUMBER = re.compile(r"\d+|(?<=[\W_])[a-zA-Z]$|(?<=[a-z])[A-Z]$")
 
 
 def depth_of_root(archives: Sequence[Sequence[str]], classes: Collection[str], doubts: list[str]) -> int:
@@ -71,6 +76,42 @@ def places(paths: Collection[str], classes: Collection[str], depth: int) -> dict
         return within or split_of_path(path.split("/")[:depth], alone=True) or "train", names[0]
 
     return {path: place(path, names) for path, names in zip(paths, folders, strict=True)}
+
+
+def deeper(found: dict[str, Place], classes: Collection[str], level: int | None, doubts: list[str]) -> dict[str, Place]:
+    """Correct :func:`places` where the first folders only hold those of the classes, as in ``fold1/cat`` and ``a/abbey``.
+
+    Args:
+        found: The place of each folder.
+        classes: Names that are classes in any case.
+        level: The number of folders above the classes, without those of splits; ``None`` judges them.
+        doubts: Is extended.
+
+    Raises:
+        InputError: the first folders are numbered and have the same subfolders, so either level may be meant.
+    """
+    rests = {path: f"/{path}/".partition(f"/{label}/")[2].rstrip("/") for path, (_, label) in found.items()}
+    pairs = {(top, rests[path].partition("/")[0]) for path, (split, top) in found.items() if top and split == "train"}
+    tops, inner = sorted({top for top, _ in pairs}), sorted({name for _, name in pairs})
+    if level == 0 or (level is None and (not pairs or "" in inner or set(tops) & set(classes))):
+        return found
+    if len(tops) > 1 and all(len(top) == 1 and name[:1] == top and name[1:3].isalpha() for top, name in pairs):
+        return {path: (split, rests[path] or None) for path, (split, _) in found.items()}
+    if level or all(map(HOLDER.fullmatch, tops)):
+        below = deeper(places({*rests.values()}, classes, 0), classes, level and level - 1, doubts)
+        return {
+            path: (below[rests[path]][0] if split == "train" else split, below[rests[path]][1])
+            for path, (split, _) in found.items()
+        }
+    if len(tops) > 1 and len({_NUMBER.sub("", name) for name in inner if not split_of(name, alone=True)}) > 1:
+        doubt = f"the classes may be {listed(tops, 3)} (--data.labels CLASS/) or {listed(inner, 3)} (--data.labels '*/CLASS/')"
+        is_series = len({_NUMBER.sub("", top) for top in tops}) == 1 and not re.match(
+            r"(?i)class|label|.{,3}$", tops[0]
+        )
+        if is_series and len(inner) < len(pairs):
+            raise InputError(f"{doubt}; choose one")
+        doubts.append(f"{doubt}; the first are used")
+    return found
 
 
 def doubts_about_splits(found: dict[str, Place], classes: Collection[str], depth: int) -> list[str]:

@@ -1,0 +1,122 @@
+"""Find the tables and lists that name the images of a folder, and follow what they say."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.files import suffix
+
+from .._common.account import Account
+from .._common.data_sets.layouts import Place
+from .._common.splits import names_of_splits, split_of
+from .._common.wording import listed
+from . import lists
+from .labels import Finder, LabelTable, Row, file_names, is_table, tables_among
+
+_OF_SPLITS = re.compile(r"(train|val|test|data|[\W_])*splits?[\W_\d]*", re.IGNORECASE)
+_PRECEDENCE = ("train", None, "val", "test")
+
+
+class Tables:
+    """The tables and lists of some images.
+
+    Args:
+        names: The paths of the images below their folder.
+        others: The other files of that folder, with their paths.
+        columns: The option ``--data.columns``.
+        account: Of the folder.
+    """
+
+    def __init__(self, names: list[str], others: Mapping[Path, str], columns: Sequence[str] | None, account: Account):
+        self._names, self._others, self._columns, self._account = names, others, columns, account
+
+    @cached_property
+    def _images(self) -> set[str]:
+        return file_names(self._names if self._account.judges else ())
+
+    @cached_property
+    def _finder(self) -> Finder:
+        return Finder(self._names)
+
+    def required(self, file: Path) -> LabelTable:
+        """Open a table that is meant to have the classes."""
+        return LabelTable(file, self._columns, self._images).require_labels()
+
+    def near(self, root: Path, depth: int, more: Collection[Path]) -> list[LabelTable]:
+        """Open the tables near the top of the folder and some ``more``, its lists, and those next to it that name its images."""
+        files = {
+            *more,
+            *(file for file, name in self._others.items() if is_table(name) and name.count("/") <= depth + 1),
+        }
+        if self._account.judges:
+            files.update(
+                file for file, name in self._others.items() if lists.is_list(name) and self._account.keeps(name)
+            )
+            files.update(lists.beside(root) if root.is_dir() else ())
+        found = tables_among(sorted(files), self._columns, self._images) if files else []
+        return [table for table in found if table.fitting or table.file in self._others]
+
+    def rows(self, table: LabelTable, with_labels: bool = True) -> Iterator[tuple[str | None, Row]]:
+        """Yield each row after its image, if that exists."""
+        folder = self._others.get(table.file, "").rpartition("/")[0]
+        return ((self._finder.find(row, folder), row) for row in table.rows(self._account, with_labels))
+
+    def splits(self, tables: Sequence[LabelTable], of_folders: Collection[str]) -> dict[str, str]:
+        """Return the split of each listed image. Of several folds the first is used, and then a held-out split goes first.
+
+        Args:
+            tables: They name images.
+            of_folders: The splits that folders have. A list with such a name only repeats them.
+
+        Raises:
+            ValueError: nothing has splits, but files are named as if they did.
+        """
+        rows = {}
+        for table in tables if self._account.split_by != "none" else ():
+            if table.has_header or split_of(table.file.name) not in of_folders:
+                rows[table.file] = [(name, str(row.split)) for name, row in self.rows(table, False) if name]
+        folds = {file: [*map(int, re.findall(r"\d+", "/".join(file.parts[-2:])))] for file in rows if rows[file]}
+        pairs = {(name, split_of(split)) for own in rows.values() for name, split in own}
+        if len(pairs) > len(dict(pairs)):
+            first = min(filter(None, folds.values()), default=[])
+            self._account.note(
+                "other folds (--data.split_by)", (file for file in folds if folds[file] not in ([], first))
+            )
+            folds = {file: own for file, own in folds.items() if own in ([], first)}
+        if not folds and not of_folders and self._account.split_by is None:
+            self._refuse_unknown_lists()
+        self._account.note("splits", folds)
+        chosen = [pair for file in folds for pair in rows[file]]
+        return dict(sorted(chosen, key=lambda pair: _PRECEDENCE.index(split_of(pair[1]))))
+
+    def _refuse_unknown_lists(self) -> None:
+        data = [file for file in self._others if suffix(file) in (".txt", ".csv", ".json", ".mat", ".npy", ".pkl")]
+        splits = names_of_splits(file.stem for file in data)
+        stems = splits if len(set(splits.values())) > 1 else ()
+        if named := [self._others[file] for file in data if file.stem in stems or _OF_SPLITS.fullmatch(file.stem)]:
+            advice = "list their paths in train.txt and test.txt, or pass --data.split_by none to train on all"
+            raise RefusalError(f"{listed(named, 3)} may have splits, but no images were found there; {advice}")
+
+    def complete(self, places: dict[str, Place], classes: Collection[str], tables: Sequence[LabelTable]) -> None:
+        """Give the held-out images that lie in no folder of a class the class that a table has.
+
+        Raises:
+            ValueError: a table sorts the images into other classes than their folders do.
+        """
+        lacking = {name for name, (split, label) in places.items() if split != "train" and label not in classes}
+        places |= {name: ("test", None) for name in lacking if places[name] == ("test", "images")}
+        for table in (table for table in tables if table.has_header or lacking):
+            labels = {}
+            with suppress(RefusalError):  # it may have boxes or tags, and nothing depends on it
+                labels = {name: row.label for name, row in self.rows(table) if name in places and row.label}
+            pairs = {(places[name][1], labels[name]) for name in labels.keys() - lacking}
+            if table.has_header and any(len(pairs) > len(set(side)) for side in zip(*pairs, strict=True)):
+                advice = f"choose with --data.labels {table.file}, or with --data.labels CLASS/"
+                raise RefusalError(f"{table.file} has other classes in {table.label!r} than the folders; {advice}")
+            places |= {name: (places[name][0], labels[name]) for name in lacking if labels.get(name) in classes}
+            self._account.note("further labels", [table.file])
