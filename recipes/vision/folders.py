@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import suffix, walk
@@ -22,6 +23,7 @@ from .._common.data_sets import layouts
 from .._common.labels import label_name
 from .._common.splits import split_of, split_of_path
 from .._common.wording import listed
+from .holdout import copies_of_held_out
 from .images import PackedImages, Picture, counts_of, has_label, hash_of, select
 from .labels import LabelTable, Row
 from .masks import doubts_about_masks
@@ -84,6 +86,15 @@ class Folder:
             for image in select(images, chosen):
                 self.leave_out(reason, image.file)
             self.splits[split] = select(images, ~chosen)
+
+    def leave_out_copies(self, content: dict[str, np.ndarray], tested: ArrayLike = ()) -> None:
+        """Remove the copies of held-out images, and of further ``tested`` hashes, from training and from its ``content``."""
+        train = self.splits["train"]
+        copies = copies_of_held_out(train, content, np.asarray(tested, np.uint64))
+        if copies.any():
+            for image in select(train, copies):
+                self.leave_out("that validation or testing has, too", image.file)
+            self.splits["train"], content["train"] = select(train, ~copies), content["train"][~copies]
 
     def unify_labels(self, given: Sequence[str]) -> None:
         """Give one name to the labels of tables that mean one class, such as ``1`` and ``1.0``, unless each is ``given``."""

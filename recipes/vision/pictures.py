@@ -311,10 +311,8 @@ class PictureFolder(VersionedData):
         splits = folder.splits
         holds_out = bool(self.val_fraction and splits["train"] and not splits["val"])
         content = holdout.contents(splits, reads_all=(holds_out and not self.began_earlier) or tested.size > 0)
-        if self.rules > 1 and (copies := holdout.copies_of_held_out(splits["train"], content, tested)).any():
-            for image in select(splits["train"], copies):
-                folder.leave_out("that validation or testing has, too", image.file)
-            splits["train"], content["train"] = select(splits["train"], ~copies), content["train"][~copies]
+        if self.rules > 1:
+            folder.leave_out_copies(content, tested)
         if holds_out and splits["train"]:
             images, numbers = splits["train"], content["train"]
             draws = (

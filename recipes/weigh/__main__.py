@@ -58,6 +58,8 @@ def _parser() -> Options:
         help="larger values push weights towards 0 and 1 (default: 6, and 4 for llm/finetune)",
     )
     add("--columns", nargs="+", help="the columns of a table, as for --data.columns")
+    add("--split", help="the splits to weigh, as for --data.split")
+    add("--split_by", help="the column or the lists that have the splits, as for --data.split_by")
     add("--encoding", help="the encoding of text files")
     add("--context", type=positive, help="the largest number of tokens in an example (default: 256)")
     add("--image_size", type=positive, help="the side of an image (default: the model's)")
@@ -88,14 +90,19 @@ def _read(args: argparse.Namespace) -> tuple[sources.Source, sources.Source]:
     if args.out.is_dir() or (args.out.exists() and not args.overwrite):
         raise InputError(f"--out {args.out}: exists; use a different file, or add --overwrite")
     args.out.parent.mkdir(parents=True, exist_ok=True)
-    return _source(args, "--path", args.path), _source(args, "--trusted", args.trusted)
+    read = partial(_source, args, split=args.split, split_by=args.split_by)
+    data = read("--path", args.path)
+    try:
+        return data, read("--trusted", args.trusted)
+    except InputError:  # checked examples may lack the splits, or all be cut from one that is held out
+        return data, _source(args, "--trusted", args.trusted, split_by="none")
 
 
-def _source(args: argparse.Namespace, option: str, path: str) -> sources.Source:
-    options = {"per_file": args.per == "file", "columns": args.columns, "encoding": args.encoding}
+def _source(args: argparse.Namespace, option: str, path: str, **splits: str | None) -> sources.Source:
+    options = {"per_file": args.per == "file", "columns": args.columns, "encoding": args.encoding, **splits}
     try:
         if args.recipe == "vision/finetune":
-            source = sources.read_images(path, args.columns)
+            source = sources.read_images(path, args.columns, **splits)
         elif args.recipe == "llm/classify":
             source = sources.read_labeled(path, **options)
         else:
@@ -157,7 +164,7 @@ def main(words: list[str] | None = None) -> None:
             _weigh(args)
     except (RefusalError, OSError) as error:
         # The readers name the options of `dopt fit`.
-        message = re.sub(r"--data\.(?=columns|encoding|context)", "--", str(error))
+        message = re.sub(r"--data\.(?=columns|encoding|context|split)", "--", str(error))
         parser.error(printable(message.replace("--model.name", "--model")))
 
 

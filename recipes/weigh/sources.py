@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -14,6 +15,7 @@ from torch import Tensor
 
 from lightning_dopt.pretrained import causal_lm
 
+from .._common.account import Account
 from .._common.data_weights import Item, id_of_file, id_of_record
 from .._common.errors import InputError
 from .._common.wording import listed
@@ -34,13 +36,16 @@ class Source:
     """For each example, the index of its item."""
 
 
-def read_images(path: str, columns: list[str] | None = None) -> Source:
+def read_images(
+    path: str, columns: list[str] | None = None, split: str | None = None, split_by: str | None = None
+) -> Source:
     """Read the training images of a folder, as ``vision/finetune`` does."""
-    from ..vision import folders, reading
+    from ..vision import folders, holdout, reading
 
     root = Path(path).expanduser()
-    folder = folders.scan(root, folders.Rules(columns=columns))
+    folder = folders.scan(root, folders.Rules(columns=columns), Account(split=split, split_by=split_by))
     folders.examine(folder, root, check=True)
+    folder.leave_out_copies(holdout.contents(folder.splits, reads_all=False))
     for reason, files in folder.left_out.items():
         warnings.warn(f"left out {len(files)} file(s) {reason}: {listed(files)}", stacklevel=1)
     for doubt in folder.doubts:
@@ -92,9 +97,11 @@ def read_texts(path: str, per_file: bool, model: str, context: int, **options: A
 def _read_records(data: Any, examples: Callable[[Any, str], list[Any]], per_file: bool) -> Source:
     source = Source()
     unusable = []
+    copies: Counter[str] = Counter()
+    read = data._training(data._division(), copies)
     for file in data._files:
         records = 0
-        for place, record in data._records(file):
+        for place, record in read(file):
             made = examples(record, place)
             if not made:
                 unusable.append(place)
@@ -108,6 +115,8 @@ def _read_records(data: Any, examples: Callable[[Any, str], list[Any]], per_file
                 source.items.append(Item(id_of_record(record), place, label, _excerpt(record)))
         if per_file and records:
             source.items.append(Item(id_of_file(file), str(file), examples=records))
+    for doubt, count in copies.items():
+        warnings.warn(f"{data.path}: {count:,} row(s) {doubt}", stacklevel=1)
     if unusable:
         message = f"{len(unusable):,} row(s) lack a text, a label or an answer within --context, and get no weight"
         warnings.warn(f"{message}; the first is at {unusable[0]}", stacklevel=1)

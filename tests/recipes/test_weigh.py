@@ -14,7 +14,7 @@ from lightning_dopt.recipes._common import data_weights
 from lightning_dopt.recipes._common.data_weights import DataWeights, Item
 from lightning_dopt.recipes.llm.classify import LabeledTexts, TextClassifier
 from lightning_dopt.recipes.vision.pictures import PictureFolder
-from lightning_dopt.recipes.weigh.__main__ import main
+from lightning_dopt.recipes.weigh.__main__ import _complete, _parser, _read, main
 from lightning_dopt.recipes.weigh.sources import Source
 from lightning_dopt.recipes.weigh.trusted import TrustedHead
 from PIL import Image
@@ -22,6 +22,7 @@ from PIL import Image
 from lightning_dopt.export import export_checkpoint
 from tests.support.classified_text import WORDS, save_bert, save_rows
 from tests.support.image_folders import save, tiny
+from tests.support.layouts import image, write
 from tests.support.tiny_lm import finetune, save_model
 from tests.support.trainer_tools import on_ranks, trainer
 
@@ -169,6 +170,38 @@ def test_the_trusted_head_of_two_ranks_equals_logistic_regression() -> None:
     expected = (own / (own + (1 - own) / 2)).reshape(4, 3).mean(1)
     for weights in on_ranks(job, 2):
         assert weights == pytest.approx(expected, abs=1e-3)
+
+
+@pytest.mark.parametrize("recipe", ["llm/classify", "llm/finetune", "vision/finetune"])
+def test_what_is_held_out_is_not_weighed(recipe: str, capsys) -> None:
+    def save_set(name: str, splits: list[str]) -> None:
+        table = []
+        for k, split in enumerate(splits):
+            content = k % 5  # the sixth row is a copy of the first
+            inputs = {"file": f"{k}.png"} if recipe == "vision/finetune" else {"text": f"text {content}"}
+            table.append(inputs | {"label": "ab"[content % 2], "split": split})
+            if "file" in inputs:
+                write(f"{name}/{k}.png", image(content))
+        write(f"{name}/a.jsonl", table)
+
+    line = f"{recipe} --path set --trusted checked --per example --model llama"
+
+    def read(options: str = "") -> list[list[str]]:
+        _complete(args := _parser().parse_args(f"{line} {options}".split()))
+        return [sorted((item.text or Path(item.place).stem)[-1] for item in source.items) for source in _read(args)]
+
+    save_model(Path("llama"))
+    save_set("checked", ["val", "val"])
+    save_set("set", ["train", "train", "train", "val", "test", "test"])
+    assert read() == [["1", "2"], ["0", "1"]]
+    save_set("checked", ["train", "train", "test"])
+    assert read()[1] == ["0", "1"]
+    save_set("set", ["train", "train", "train", "extra", "test", "test"])
+    with pytest.raises(SystemExit):
+        main(f"{line} --accelerator cpu".split())
+    assert "as in --split A+B, or pass --split_by none" in capsys.readouterr().err
+    assert read("--split train+extra")[0] == ["1", "2", "3"]
+    assert len(read("--split_by none")[0]) == 6
 
 
 def test_the_trusted_head_needs_labels(capsys) -> None:

@@ -6,6 +6,7 @@ import codecs
 import math
 import os
 import warnings
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -29,7 +30,7 @@ from ..._common.continuing import continuing
 from ..._common.data_sets import hub
 from ..._common.data_sets.choice import Wanted
 from ..._common.data_sharing import PAD, Shares, gather, on_every_rank
-from ..._common.data_weights import DataWeights
+from ..._common.data_weights import DataWeights, Reader
 from ..._common.errors import InputError
 from ..._common.resuming import another_run, compare
 from ..._common.splits import NO_TEST_SPLIT, split_of, split_of_path
@@ -346,13 +347,7 @@ class TextData(VersionedData):
             if self._files != described:
                 rank_zero_info("this run began with an earlier release, so it keeps the files that it was trained on")
         self._choose_context(model)
-        self._account.refuse_logged_tables(file.absolute() for file in self._files + self._val_files)
-        tested = set(self._other_files)
-        for path in files.as_list(self.test_path) if self.test_path else ():
-            with suppress(InputError):  # it may be on the hub, or on another machine
-                found = self._kept(path, "--data.test_path", whole=False)
-                tested |= set(found.get("test") or found.get("val") or found["train"]) - {*self._files}
-        division = Division({"train": self._files, "val": self._val_files, "test": sorted(tested)}, self._records)
+        division = self._division()
         examples = self._examples(self._files, model, self.path, division, "train")
         division.columns, division.column, division.uses, roles = examples.about["division"]
         self._account.roles = roles | self._account.roles
@@ -369,6 +364,26 @@ class TextData(VersionedData):
         self._note_columns(examples, division.columns)
         self._sample = model.tokenizer.decode(splits[0].row(0)[0])[:200]
         return splits
+
+    def _division(self) -> Division:
+        self._account.refuse_logged_tables(file.absolute() for file in self._files + self._val_files)
+        tested = set(self._other_files)
+        for path in files.as_list(self.test_path) if self.test_path else ():
+            with suppress(InputError):  # it may be on the hub, or on another machine
+                found = self._kept(path, "--data.test_path", whole=False)
+                tested |= set(found.get("test") or found.get("val") or found["train"]) - {*self._files}
+        return Division({"train": self._files, "val": self._val_files, "test": sorted(tested)}, self._records)
+
+    def _training(self, division: Division, doubts: Counter[str]) -> Reader:
+        """Judge the columns, and return a reader of the records that are not held out. It counts their copies as doubts."""
+        division.judge(self.path, self.columns, self._account)
+        read: Reader = partial(division.records, "train")
+        if self._account.judges and not self.private:  # no private example may depend on another
+            read = division.training(doubts)
+        if (division.uses or division.files["test"]) and not any(any(read(file)) for file in self._files):
+            raise InputError(f"{self.path}: all rows are held out; to train on them, pass --data.split all")
+        doubts.clear()
+        return read
 
     def _note_columns(self, examples: Examples, present: list[str]) -> None:
         """Take the use of columns from the stored examples, since cached files were not read. Warn of unused inputs."""
@@ -424,7 +439,6 @@ class TextData(VersionedData):
         """Tokenize the rows of files that have a use, or find them in the cache."""
         trains = chosen is self._files
         weights = DataWeights(self.weights) if trains and self.weights is not None else None
-        account = self._account
         maker = self._maker(model)
         before = _sizes_and_times(chosen)
 
@@ -432,18 +446,12 @@ class TextData(VersionedData):
             for file, state in _sizes_and_times(chosen).items():
                 if state != before[file]:
                     raise InputError(f"{file}: changed while it was being read; try again when it is complete")
-            divided = [division.columns, division.column, division.uses, account.roles]
+            divided = [division.columns, division.column, division.uses, self._account.roles]
             counts = {"used": self.columns.used, "doubts": self.columns.doubts}
             return {"files": list(map(str, chosen)), "division": divided, **counts}
 
         def write(folder: Path) -> None:
-            read: Any = partial(division.records, use)
-            if trains:
-                division.judge(source, self.columns, account)
-            if trains and account.judges and not self.private:  # no private example may depend on another
-                read = division.training(self.columns.doubts)
-            if trains and (division.uses or division.files["test"]) and not any(any(read(file)) for file in chosen):
-                raise InputError(f"{source}: all rows are held out; to train on them, pass --data.split all")
+            read: Any = self._training(division, self.columns.doubts) if trains else partial(division.records, use)
             read = read if weights is None else weights.reader(chosen, read)
             self.columns.used.clear()
             self.columns.doubts.clear()
