@@ -30,8 +30,16 @@ _DISCARDED = re.compile(r"(?i)(^|/)(_temp\w*|_?tmp|[^/]*\.tmp|[$#@]recycle(\.bin
 _LOGS = {"Delta": "_delta_log", "Hudi": ".hoodie", "Iceberg": "metadata/*.metadata.json"}
 
 
+def survey_of(rows: Iterable[Mapping[str, Any]]) -> Survey:
+    """Count the values of some rows."""
+    survey: Survey = defaultdict(Counter)
+    for row in rows:
+        tally(survey, row)
+    return survey
+
+
 def tally(survey: Survey, row: Mapping[str, Any]) -> None:
-    """Count the values of a row."""
+    """Count the values of a further row."""
     for column, value in cells_of(row).items():
         survey[column][value if len(survey[column]) < _MOST else OTHER] += 1
 
@@ -52,6 +60,11 @@ def partitions(folders: Iterable[str]) -> dict[str, str]:
     """Return the cells that folders such as ``label=cat`` stand for. Spark and Arrow remove those columns from the files."""
     pairs = (name.split("=", 1) for name in folders if "=" in name)
     return {column: unquote(value).replace("__HIVE_DEFAULT_PARTITION__", "") for column, value in pairs}
+
+
+def emptiness(column: str) -> str:
+    """Say why a table gives no example."""
+    return f"the column {column!r} is empty in all rows; fill it, or name others with --data.columns"
 
 
 def require_one_label(source: object, survey: Survey, fitting: list[str], inputs: object) -> None:

@@ -21,6 +21,8 @@ from lightning_dopt.tools import check_choice, check_float, check_int
 from lightning_dopt_command.system.files import in_order
 
 from .._common.loading import memory_loader
+from .._common.splits import names_of_splits
+from .._common.wording import listed
 
 _SKIPPED = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
 _PROSE = (".txt", ".text", ".md", ".rst")
@@ -45,7 +47,18 @@ def text_files(path: str | None, pattern: str | None) -> list[Path]:
     if not found:
         wanted = "matches" if pattern else f"ends in {', '.join(_PROSE)} or .py; name yours, such as pattern='*.c'"
         raise FileNotFoundError(f"TextFolder(pattern={pattern!r}): no file in {path!r} {wanted}")
+    if pattern is None:
+        _warn_of_held_out(path, [file.relative_to(root) for file in found if suffix(file) in _PROSE])
     return found
+
+
+def _warn_of_held_out(path: str, texts: list[Path]) -> None:
+    """The files are read all the same, since a resumed run must keep its text."""
+    splits = names_of_splits({name for file in texts for name in file.with_suffix("").parts})
+    held = {name for name, split in splits.items() if split != "train"}
+    if named := [file.as_posix() for file in texts if held.intersection(file.with_suffix("").parts)]:
+        advice = "choose the files for training with pattern, such as '*train*' or 'train/*'"
+        warnings.warn(f"TextFolder(path={path!r}): also trains on {listed(named, 3)}; {advice}", stacklevel=4)
 
 
 def _matching(root: Path, pattern: str) -> list[Path]:

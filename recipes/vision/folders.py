@@ -18,7 +18,7 @@ from numpy.typing import ArrayLike
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import suffix, walk
 
-from .._common.account import Account
+from .._common.account import Account, emptiness
 from .._common.data_sets import layouts
 from .._common.labels import label_name
 from .._common.splits import split_of, split_of_path
@@ -63,6 +63,8 @@ class Folder:
     """What may not be meant."""
     left_out: dict[str, list[str]] = field(default_factory=dict)
     """Files that are not used, by the reason."""
+    cause: str = ""
+    """Why the tables or shards give no image, if that is known."""
 
     def leave_out(self, reason: str, file: object) -> None:
         """Note a file that is not used."""
@@ -76,7 +78,7 @@ class Folder:
         """Raise an error that says what was left out, if no image remains."""
         if not any(self.splits.values()):
             causes = (f"{len(files):,} file(s) {why}, such as {files[0]}" for why, files in self.left_out.items())
-            raise RefusalError("; ".join([message, *causes]))
+            raise RefusalError(self.cause or "; ".join([message, *causes]))
 
     def skip_labels(self, labels: Sequence[str], reason: str = "with a label of --data.ignore_labels") -> None:
         """Leave out the images with these labels."""
@@ -236,6 +238,9 @@ def _by_tables(folder: Folder, known: Tables, tables: Sequence[LabelTable]) -> d
             if label_name(first.label) != label_name(row.label):
                 raise RefusalError(f"{row.place}: {name} has a different class in {first.place}")
             found[name] = row if row.split else first
+    if not found:
+        causes = (f"{table.file}: {emptiness(name)}" for table in tables for name in table.empty_columns())
+        folder.cause = next(causes, "")
     folder.classes_from = listed(f"{table.file} ({table.key}, {table.label})" for table in folder.tables)
     # Only an earlier run takes its splits from these tables alone.
     own = {name: split_of(row.split or "") for name, row in found.items() if not folder.account.judges}

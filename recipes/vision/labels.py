@@ -6,7 +6,7 @@ import json
 import math
 import re
 import unicodedata
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -18,7 +18,7 @@ from typing import Any
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import Table, lines, read_table, suffix
 
-from .._common.account import Account, Survey, cells_of, require_one_label, tally
+from .._common.account import Account, cells_of, require_one_label, survey_of
 from .._common.data_sets.formats import table_rows
 from .._common.labels import label_name, single_label
 from .._common.splits import split_in, split_of, split_of_path
@@ -92,11 +92,10 @@ class LabelTable:
         return [column_among(header[::-1], names) for names in wanted]
 
     def _judge(self, rows: list[dict[str, str]], images: Collection[str]) -> None:
-        """Find the column of the files by its values. Bare numbers and words count only if most of them name images."""
+        """Find the column of the files by its values."""
         ranks = {}
         for name in filter(None, self._table.header):
-            found = {row[name] for row in rows if _base(row.get(name, "")) in images}
-            if 2 * len(found) > len(rows) or any("/" in file or is_image(file) for file in found):
+            if found := naming_images([row.get(name, "") for row in rows], images):
                 ranks[name] = not all(map(str.isdigit, found)), len(found)
         best = [name for name in ranks if ranks[name] == max(ranks.values())]
         is_settled = (self._columns and self.key and self.label) or (self.key in best and _key(self.key) not in _IDS)
@@ -132,11 +131,14 @@ class LabelTable:
             )
         return self
 
+    def empty_columns(self) -> list[str]:
+        """Return those of the files and of the classes that no row has a value in."""
+        filled = survey_of(self._rows.values())
+        return [name for name in (self.key, self.label) if name and name not in filled]
+
     def rows(self, account: Account, with_labels: bool = True) -> Iterator[Row]:
         """Read the rows. A split comes from its column, or else from the name of the table."""
-        survey: Survey = defaultdict(Counter)
-        for row in self._rows.values() if account.judges else ():
-            tally(survey, row)
+        survey = survey_of(self._rows.values() if account.judges else ())
         if len(self.fitting) > 1:
             advice = f"choose one, as with --data.columns '[{self.fitting[1]},{self.label or 'LABEL'}]'"
             raise RefusalError(f"{self.file}: both {self.fitting[0]!r} and {self.fitting[1]!r} name images; {advice}")
@@ -171,6 +173,12 @@ class LabelTable:
 def file_names(names: Iterable[str]) -> set[str]:
     """Return what the path of each image may end with in a table."""
     return {name for file in map(_base, names) for name in (file, file.rpartition(".")[0])}
+
+
+def naming_images(cells: Collection[str], images: Collection[str]) -> set[str]:
+    """Return the cells that are among the :func:`file_names`. Bare numbers and words count only if most cells are."""
+    found = {cell for cell in cells if _base(cell) in images}
+    return found if 2 * len(found) > len(cells) or any("/" in file or is_image(file) for file in found) else set()
 
 
 def _base(name: str) -> str:

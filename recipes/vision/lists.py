@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import glob
+import json
 import re
+from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 
-from lightning_dopt.files import Table, lines, suffix, walk
+from lightning_dopt.files import Table, lines, read_text, suffix, walk
 
 from .._common.splits import split_of
 from .reading import SUFFIXES, is_image
@@ -14,12 +17,15 @@ from .reading import SUFFIXES, is_image
 _ABOUT_IMAGES = re.compile(r"split|partition|label|annot|meta|list|^images\.", re.IGNORECASE)
 _PATH = re.compile(rf"(?i)(?![\da-f-]+ \S+/)([^\t,;]+?(?:{'|'.join(SUFFIXES)})\b|[^\t,;]+/[^\s,;]+|[^\s,;]+)|\S+")
 """The first cell of a line. It may have spaces, unless it is an id before a path."""
+_JSON_VALUE = re.compile(r'"(?:[^"\\\n]|\\.)*"|\d+')
+_SAMPLE = 2_000_000
+"""The characters of a JSON file that tell whether it names images."""
 
 
-def is_list(name: str) -> bool:
+def is_list(name: str, suffixes: Collection[str] = (".txt", ".lst", ".list", ".mat")) -> bool:
     """Check whether a file may name splits or labels. Only its content tells whether it does."""
     file = name.rpartition("/")[2]
-    return suffix(file) in (".txt", ".lst", ".list", ".mat") and bool(split_of(file) or _ABOUT_IMAGES.search(file))
+    return suffix(file) in suffixes and bool(split_of(file) or _ABOUT_IMAGES.search(file))
 
 
 def beside(root: Path) -> list[Path]:
@@ -28,9 +34,13 @@ def beside(root: Path) -> list[Path]:
     found = [
         parent / name
         for pattern in ("*", "*/*")
-        for name in glob.glob(f"{pattern}.[tlmc][xsia][tsv]*", root_dir=parent)
+        for name in glob.glob(f"{pattern}.[tlmcj][xsia][tsvo]*", root_dir=parent)
     ]
-    found = [file for file in found if is_list(file.name) or suffix(file) in (".csv", ".tsv")]
+    found = [
+        file
+        for file in found
+        if is_list(file.name) or is_list(file.name, [".json"]) or suffix(file) in (".csv", ".tsv")
+    ]
     neighbors = {file.parent for file in found if not _ABOUT_IMAGES.search(file.parent.name)} - {parent}
     sets = {folder for folder in neighbors if any(is_image(file.suffix) for file in walk(folder, []))}
     # Next to train/, test.csv is about test/, whose images may have the same names.
@@ -51,6 +61,14 @@ def read_list(file: Path) -> Table:
         paths = {cells[0]: cells[-1] for _, cells in read_list(ids).rows} if ids.exists() else {}
         rows = [[paths.get(cells[0], cells[0]), *cells[1:]] for cells in rows]
     return Table(header, 0, "", zip(texts, rows, strict=True))
+
+
+def values_in_json(file: Path) -> set[str]:
+    """Return the first keys, texts and whole numbers of a JSON file of any shape; none if it cannot be read."""
+    with suppress(ValueError, OSError):
+        found = set(_JSON_VALUE.findall(read_text(file, size=_SAMPLE)))
+        return {value if value.isdigit() else json.loads(value) for value in found}
+    return set()
 
 
 def _cells(text: str, gap: str) -> list[str]:

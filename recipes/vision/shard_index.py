@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -19,7 +18,7 @@ from torch.utils.data import get_worker_info
 from lightning_dopt.errors import RefusalError
 from lightning_dopt_command import atomic
 
-from .._common.account import Account, Survey, cells_of, partitions, require_one_label, tally
+from .._common.account import Account, cells_of, partitions, require_one_label, survey_of
 from .._common.data_sets import formats
 from .._common.data_sets.cache import Entry, fill, key_of
 from .._common.splits import split_in, split_of, split_of_path
@@ -177,9 +176,7 @@ def _write(options: Options, entry: Entry, plain: Path) -> None:
 
 def _splits(file: Path, options: Options, about: About, rows: list[tuple[str, dict[str, str]]]) -> list[str]:
     """Judge the columns by the cells of all rows. Return the split of each row: by a column, or else the one that it has."""
-    survey: Survey = defaultdict(Counter)
-    for _, cells in rows if options.rules > 1 and options.needs_labels else ():
-        tally(survey, cells)
+    survey = survey_of(cells for _, cells in rows if options.rules > 1 and options.needs_labels)
     used = [name for name, role in about.columns.items() if role != "unused columns"]
     fitting = [] if options.columns else list(labels.columns_among(survey, labels.LABELS))
     require_one_label(file, survey, fitting, next((name for name in used if about.columns[name] == "inputs"), ""))

@@ -13,7 +13,7 @@ import numpy as np
 
 from lightning_dopt.errors import RefusalError
 
-from .._common.account import Account
+from .._common.account import Account, emptiness
 from .._common.data_sets import layouts
 from .._common.data_sets.choice import Selection, Source, rows_in_slices
 from .._common.errors import InputError
@@ -58,6 +58,8 @@ def scan(found: Selection, options: Options, cache: str | None, rules: folders.R
     if labeled:
         folder.classes_from = f"{len(labeled):,} file(s)"
     _join(folder, indexed)
+    if labeled and labeled[0].label_column and folder.labels() == {""}:
+        folder.cause = f"{indexed[0][0].file}: {emptiness(labeled[0].label_column)}"
     folder.skip_labels([""], "without a class")
     advice = "" if labeled or folder.tables else " in a folder of a class, or in a table (--data.labels)"
     folder.refuse_empty(f"{listed((source.file for source in found.sources), 3)}: no usable image{advice}")
@@ -104,6 +106,7 @@ def _naming_tables(folder: Folder, archives: Indexed) -> Iterator[None]:
         error.args = (renamed(str(error)),)
         raise
     folder.doubts = list(map(renamed, folder.doubts))
+    folder.cause = renamed(folder.cause)
     folder.classes_from = folder.classes_from and renamed(folder.classes_from)
 
 

@@ -16,7 +16,7 @@ from .._common.data_sets.layouts import Place
 from .._common.splits import names_of_splits, split_of
 from .._common.wording import listed
 from . import lists
-from .labels import Finder, LabelTable, Row, file_names, is_table, tables_among
+from .labels import Finder, LabelTable, Row, file_names, is_table, naming_images, tables_among
 
 _OF_SPLITS = re.compile(r"(train|val|test|data|[\W_])*splits?[\W_\d]*", re.IGNORECASE)
 _PRECEDENCE = ("train", None, "val", "test")
@@ -34,6 +34,7 @@ class Tables:
 
     def __init__(self, names: list[str], others: Mapping[Path, str], columns: Sequence[str] | None, account: Account):
         self._names, self._others, self._columns, self._account = names, others, columns, account
+        self._json_beside: list[Path] = []
 
     @cached_property
     def _images(self) -> set[str]:
@@ -57,7 +58,9 @@ class Tables:
             files.update(
                 file for file, name in self._others.items() if lists.is_list(name) and self._account.keeps(name)
             )
-            files.update(lists.beside(root) if root.is_dir() else ())
+            beside = lists.beside(root) if root.is_dir() else []
+            self._json_beside = [file for file in beside if suffix(file) == ".json"]
+            files.update(file for file in beside if suffix(file) != ".json")
         found = tables_among(sorted(files), self._columns, self._images) if files else []
         return [table for table in found if table.fitting or table.file in self._others]
 
@@ -98,9 +101,19 @@ class Tables:
         data = [file for file in self._others if suffix(file) in (".txt", ".csv", ".json", ".mat", ".npy", ".pkl")]
         splits = names_of_splits(file.stem for file in data)
         stems = splits if len(set(splits.values())) > 1 else ()
-        if named := [self._others[file] for file in data if file.stem in stems or _OF_SPLITS.fullmatch(file.stem)]:
+        named = [file for file in data if file.stem in stems or _OF_SPLITS.fullmatch(file.stem)]
+        if named := named or list(filter(self._divides, data + self._json_beside)):
             advice = "list their paths in train.txt and test.txt, or pass --data.split_by none to train on all"
-            raise RefusalError(f"{listed(named, 3)} may have splits, but no images were found there; {advice}")
+            names = listed((self._others.get(file, file) for file in named), 3)
+            raise RefusalError(f"{names} may have splits, in a form that cannot be read; {advice}")
+
+    def _divides(self, file: Path) -> bool:
+        """Check for a JSON file that names some of the images, and a held-out split by its own name or by a value."""
+        if not lists.is_list(file.name, [".json"]) or file.stem.casefold() in self._images:
+            return False
+        values = lists.values_in_json(file)
+        splits = {split_of(file.name), *(split_of(value, alone=True) for value in values if value.isalpha())}
+        return bool(splits & {"val", "test"} and naming_images(values, self._images))
 
     def complete(self, places: dict[str, Place], classes: Collection[str], tables: Sequence[LabelTable]) -> None:
         """Give the held-out images that lie in no folder of a class the class that a table has.

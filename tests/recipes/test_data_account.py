@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from recipes.llm.classify import LabeledTexts
+from recipes.llm.data import text_files
 from recipes.llm.finetune import TextData
 from tests.support.layouts import MODEL, advised, image, images, sizes, texts, write
 
@@ -172,8 +173,30 @@ def test_what_other_tools_have_discarded_is_no_data(kind: str) -> None:
     write("set/b.parquet", rows)
     write("set/_delta_log/0.json", '{"remove": {"path": "b.parquet"}}')
     for path in ("set", "set/*.parquet"):
-        with pytest.raises(ValueError, match="Delta"):
+        with pytest.raises(ValueError, match=r"Delta.*save the rows in another folder"):
             (texts if kind == "texts" else images)(path)
+    (kept,) = Path("set").glob("a.*")  # the rows that a library for Delta gives
+    write(f"saved/{kept.name}", kept.read_bytes())
+    assert sizes((texts if kind == "texts" else images)("saved")) == [12, 0, 0]
+
+
+@pytest.mark.parametrize("kind", ["texts", "table", "shard"])
+def test_an_empty_column_of_labels_is_named(kind: str) -> None:
+    read = reader(kind, label="kind", **{"class": [None]})
+    assert "the column 'class' is empty in all rows" in refusal(read)
+    inputs = {"texts": "text", "table": "file", "shard": "image"}[kind]
+    assert read(columns=[inputs, "kind"])["train"] == list(enumerate(LABELS))
+
+
+@pytest.mark.parametrize(("kind", "column"), [("texts", "text"), ("chats", "completion"), ("table", "file")])
+def test_an_empty_column_of_inputs_is_named(kind: str, column: str) -> None:
+    read = reader(kind, split=["train", "test"], **{column: [""]})
+    assert f"the column {column!r} is empty in all rows" in refusal(read)
+
+
+def test_empty_texts_are_not_taken_for_held_out_ones() -> None:
+    write("a.csv", [{"text": "", "split": split} for split in ("train", "test")])
+    assert "the column 'text' is empty in all rows" in refusal(lambda: texts("a.csv", TextData))
 
 
 def test_recycled_images_are_no_class() -> None:
@@ -225,6 +248,15 @@ def test_a_held_out_document_is_not_trained_on() -> None:
     assert MODEL.tokenizer.decode(train.row(0)[0], skip_special_tokens=True) == "first"
 
 
+@pytest.mark.parametrize("name", ["wiki.{}.txt", "{}/a.txt"])
+def test_the_reader_of_bytes_names_the_held_out_files_that_it_reads(name: str) -> None:
+    for split in ("train", "test"):
+        write(f"set/{name.format(split)}", split)
+    with pytest.warns(UserWarning, match=f"also trains on {name.format('test')}; .*pattern"):
+        assert len(text_files("set", None)) == 2
+    assert text_files("set", name.format("train")) == [Path("set", name.format("train"))]
+
+
 def test_copies_of_held_out_images_are_not_trained_on() -> None:
     for split, numbers in {"train": range(8), "val": (0, 8), "test": (1, 9)}.items():
         for k in numbers:
@@ -260,3 +292,12 @@ def test_the_account_is_printed_and_an_unused_context_is_named() -> None:
     assert "q2" in lines[2]
     with pytest.warns(UserWarning, match="'context' is not trained on"):
         TextData("a.csv", columns=["instruction", "response"]).preview(MODEL)
+
+
+def test_an_unused_input_is_trained_on_once_the_columns_name_it() -> None:
+    write("a.csv", [{"title": f"h{k + 50}", "text": f"t{k}", "label": label} for k, label in enumerate(LABELS)])
+    with pytest.warns(UserWarning, match=r"'title' is not trained on \(--data\.columns\)"):
+        assert texts("a.csv")["train"] == list(enumerate(LABELS))
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", ".*not trained on")
+        assert texts("a.csv", columns=["title", "text", "label"])["train"] == list(enumerate(LABELS, 50))

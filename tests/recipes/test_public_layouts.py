@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.support.layouts import image, images, write
+from tests.support.layouts import advised, image, images, write
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 CLASSES = ("abbey", "hot dog", "train")
@@ -144,6 +144,36 @@ def test_a_public_set_trains_as_it_is_published(layout) -> None:
     assert images(shutil.make_archive("all", "tar", ".", "set")) == expected
     if Path("set/images").exists():
         assert images("set/images") == expected
+
+
+@pytest.mark.parametrize("path", ["set", "set/images"])
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"meta/train.json": {"abbey": ["abbey/100"]}, "meta/test.json": {"abbey": ["abbey/103"]}},
+        {"val.json": {"images": [{"id": 1, "file_name": "103.jpg"}]}},
+        {"splits.json": {"train": [100, 101, 102], "test": [103, 104]}},
+        {"annotations.json": [{"file": "103.jpg", "set": "test"}]},
+    ],
+)
+def test_lists_in_json_stop_a_run(path: str, files: dict) -> None:
+    save("images/{name}/10{k}.jpg")
+    for name, content in files.items():
+        write(f"set/{name}", json.dumps(content))
+    with pytest.raises(ValueError, match=r"\.json may have splits.*train\.txt and test\.txt") as raised:
+        images(path)
+    assert images(path, **advised(raised.value)) == truth(val="train", test="train")
+    expected = food()
+    assert images(path) == expected
+
+
+def test_json_files_about_other_things_stop_no_run() -> None:
+    save("images/{name}/test_{k}.jpg")
+    write("set/images/abbey/test_0.json", json.dumps({"imagePath": "test_0.jpg"}))
+    write("set/labels.json", json.dumps({"test_0.jpg": "abbey", "test_2.jpg": "train"}))
+    for split in ("train", "test"):
+        write(f"set/{split}.json", json.dumps([{"id": 1, "text": "another set"}]))
+    assert images("set/images") == truth(val="train", test="train")
 
 
 def test_another_fold_or_none_can_be_chosen() -> None:

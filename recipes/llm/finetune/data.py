@@ -380,7 +380,8 @@ class TextData(VersionedData):
         read: Reader = partial(division.records, "train")
         if self._account.judges and not self.private:  # no private example may depend on another
             read = division.training(doubts)
-        if (division.uses or division.files["test"]) and not any(any(read(file)) for file in self._files):
+        holds_out = division.uses or division.files["test"]
+        if holds_out and not division.faults and not any(any(read(file)) for file in self._files):
             raise InputError(f"{self.path}: all rows are held out; to train on them, pass --data.split all")
         doubts.clear()
         return read
@@ -455,7 +456,7 @@ class TextData(VersionedData):
             read = read if weights is None else weights.reader(chosen, read)
             self.columns.used.clear()
             self.columns.doubts.clear()
-            maker.write(parallel.with_progress(chosen, read), folder, source, about)
+            maker.write(parallel.with_progress(chosen, read), folder, source, about, division.faults)
 
         folder = self._cache_folder(chosen)
         if folder is None:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ..._common.account import Account, Survey, cells_of, has_gaps, tally
+from ..._common.account import Account, cells_of, emptiness, has_gaps, survey_of, tally
 from ..._common.splits import split_in, split_of_path
+from .messages import normalized
 from .records import Chat, Columns, ColumnsError
 
 Placed = Iterator[tuple[str, Any]]
@@ -27,6 +27,7 @@ class Division:
         columns: All that have values.
         column: The column of splits, if there is one.
         uses: The use of a row by its value there.
+        faults: Names the needed columns that are empty, for the case that nothing is left to train on.
     """
 
     files: dict[str, list[Path]]
@@ -34,14 +35,23 @@ class Division:
     columns: list[str] = field(default_factory=list)
     column: str = ""
     uses: dict[str, str | None] = field(default_factory=dict)
+    faults: list[str] = field(default_factory=list)
 
     def judge(self, source: str, columns: Columns, account: Account) -> None:
         """Read all rows for training, and find the column of splits by its values."""
-        survey: Survey = defaultdict(Counter)
+        survey = survey_of(())
+        header: set[str] = set()
+
+        def note(row: dict[str, Any]) -> None:
+            header.update(row)
+            tally(survey, row)
+
         for file in self.files["train"] if account.judges else ():
             with suppress(ColumnsError):  # it is raised again if the file is needed
-                next(self.read(file, partial(tally, survey)), None)  # no row is admitted
+                next(self.read(file, note), None)  # no row is admitted
         self.columns = list(survey)
+        filled = {normalized(part) for name in survey for part in (name, name.partition(".")[0])}
+        self.faults = [emptiness(name) for name in columns.fit(header) if name not in filled]
         self.column = account.split_column(source, survey, columns.judge(source, survey))
         splits = {value: split_in(self.column, value) for value in survey[self.column] if self.column}
         unmarked = ["train"] if not splits or has_gaps(survey, self.column) else []

@@ -42,7 +42,12 @@ class Maker:
         self._first_places: dict[tuple[str, str], str] = {}
 
     def write(
-        self, records: Iterable[Placed], folder: Path, source: str, more: Callable[[], dict[str, Any]] = dict
+        self,
+        records: Iterable[Placed],
+        folder: Path,
+        source: str,
+        more: Callable[[], dict[str, Any]] = dict,
+        faults: Iterable[str] = (),
     ) -> None:
         """Write the examples of records.
 
@@ -51,6 +56,7 @@ class Maker:
             folder: An empty one.
             source: Names the records in messages.
             more: Returns further entries of :attr:`Examples.about`, when all is read.
+            faults: Explain it if there is nothing to train on.
 
         Raises:
             InputError: a record cannot be read or does not fit the model, or none has something to train on.
@@ -58,7 +64,7 @@ class Maker:
         examples = self._examples(self._tokenize_all(records), folder)
         first = next(examples, None)
         if first is None:
-            raise InputError("; ".join([f"{source}: has nothing to train on", *self._notes()]))
+            raise InputError("; ".join([f"{source}: has nothing to train on", *self._notes(), *faults]))
         largest = max(self.tokenizer.get_vocab().values())
         stored.write(folder, chain([first], examples), largest + 1, lambda: self._about() | more())
 
