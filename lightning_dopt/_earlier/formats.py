@@ -133,5 +133,6 @@ _STEPS: list[dict[str, Callable[[State], State]]] = [
     {},
     {},
     {},
+    {},
 ]
 """Entry ``k`` leads from format ``k`` to ``k + 1``, for each kind of state that has changed."""

@@ -52,6 +52,11 @@ class Rules:
         """Whether ``pooled`` takes longer rounds only if they save more time than they cost in updates."""
         return self.began > 6
 
+    @property
+    def suits_fine_tunes(self) -> bool:
+        """See :attr:`~lightning_dopt.outer.shaping.Sender.suits_fine_tunes`."""
+        return self.began > 7
+
 
 def stored_rules(state: Mapping[str, Any], plan: Any, present: Rules) -> Rules:
     """Read the rules of a stored run.
@@ -64,7 +69,7 @@ def stored_rules(state: Mapping[str, Any], plan: Any, present: Rules) -> Rules:
     rules = replace(
         present,
         began=int(state.get("began", 4)),
-        first_edition=_has_editions(plan) and state.get("first_edition", True),
+        first_edition=has_editions(plan) and state.get("first_edition", True),
         first_pooled=plan.pools and state.get("first_pooled", True),
         scales_tables=state.get("scales_tables", False),
     )
@@ -88,12 +93,13 @@ def stored_rules(state: Mapping[str, Any], plan: Any, present: Rules) -> Rules:
 def keys_of(rules: Rules, plan: Any) -> State:
     """Return the entries that both kinds of state have. The parts of an engine store whether they use the other rules."""
     keys = {"began": rules.began, "scales_tables": rules.scales_tables and plan.scale_tables}
-    if _has_editions(plan):
+    if has_editions(plan):
         keys["first_edition"] = rules.first_edition
     if plan.pools:
         keys["first_pooled"] = rules.first_pooled
     return keys
 
 
-def _has_editions(plan: Any) -> bool:
+def has_editions(plan: Any) -> bool:
+    """Return whether a plan has the rule of ``slow_link``, which depends on the release that began a run."""
     return any(isinstance(sync.outer, resolve("outer:BoundedNesterov")) for sync in plan)

@@ -4,7 +4,7 @@ Format 0 is that of a74730a, 1 that of 0f58a2f, 2 that of 0.1.0. States have an 
 From 3 on, the file of a rank may refer to tensors in other files of its save. From 4 on, ``slow_link`` has its isotropic rule.
 From 5 on, that rule takes the roles of parameters from their modules. From 6 on, the files of replicas end in
 ``.replica``, and an engine stores whether it sends shares, scales the steps of tables and selects buffers.
-From 7 on, the ladder of a new run tells latency from bandwidth.
+From 7 on, the ladder of a new run tells latency from bandwidth. From 8 on, the outer step of a new run suits fine-tunes.
 
 To change a state, raise :data:`FORMAT`, and add a step to the migrations in ``_earlier/formats.py``.
 """
@@ -18,7 +18,7 @@ from lightning_dopt.errors import RefusalError
 
 EXPORT_KEY = "lightning_dopt.export"
 """The entry of a checkpoint that describes its model for ``dopt export``."""
-FORMAT = 7
+FORMAT = 8
 
 State = dict[str, Any]
 

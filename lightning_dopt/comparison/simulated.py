@@ -32,7 +32,7 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.base import checks
 from lightning_dopt.strategies.base.clipping import clips_for, largest_norm
 from lightning_dopt.strategies.base.driver import make_engine
-from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds, warn_of_short_run
+from lightning_dopt.strategies.base.outer_momentum import warn_of_few_rounds
 from lightning_dopt.strategies.base.settle import Facts, Given, settle
 from lightning_dopt.strategies.base.weight_copies import CopiesOfWeights
 from lightning_dopt.strategies.base.weights import WeightSwap
@@ -159,7 +159,6 @@ class ModuleSimulation(Simulation):
         checks.warn_of_lost_weights(engine.plan, [first.optimizer], clip)
         checks.warn_of_silence(engine, self.job.steps, len(self.ranks))
         warn_of_few_rounds(engine.plan, first.trainer)
-        warn_of_short_run(engine, self.job.steps)
 
     @override
     def _make_replica(self, initial: Mapping[str, Tensor]) -> Replica:

@@ -159,7 +159,14 @@ class EngineAssembly(EngineState):
             )
         rules = self.rules
         self.traits = ReplicaTraits(
-            plan, self.inner, self._roles, rules.suits_large_models, rules.first_edition, may_step, rules.scales_tables
+            plan,
+            self.inner,
+            self._roles,
+            rules.suits_large_models,
+            rules.first_edition,
+            may_step,
+            rules.scales_tables,
+            rules.suits_fine_tunes,
         )
         self.traits.tables.replicas = self._effective_replicas
         fits_link = plan.fit_link and self._may_fit_link

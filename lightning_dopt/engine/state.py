@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from lightning_dopt._earlier import defaults, formats
-from lightning_dopt._earlier.rules import Rules, keys_of, stored_rules
+from lightning_dopt._earlier.rules import Rules, has_editions, keys_of, stored_rules
 from lightning_dopt._utils import later as _later
 from lightning_dopt._utils.identity import change, difference, identity, parsed
 from lightning_dopt.checkpoints.format import FORMAT, stamp
@@ -86,7 +86,11 @@ class EngineState:
     @property
     def _choices(self) -> tuple[bool, ...]:
         """The effects of the rules on the runners of this plan."""
-        return self._half_precision, self.rules.first_edition, self._has_table_steps
+        return self._half_precision, self.rules.first_edition, self._has_table_steps, self._suits_fine_tunes
+
+    @property
+    def _suits_fine_tunes(self) -> bool:
+        return self.rules.suits_fine_tunes and (self.plan.outer_step or has_editions(self.plan))
 
     @property
     def _has_table_steps(self) -> bool:

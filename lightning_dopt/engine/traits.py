@@ -38,6 +38,7 @@ class ReplicaTraits:
         first_edition: See :attr:`Sender.first_edition`.
         may_step: Whether the runtime can take own outer steps.
         scales_tables: Whether the run may have :class:`TableSteps`. The runtime tells :attr:`tables` the number of replicas.
+        suits_fine_tunes: See :attr:`Sender.suits_fine_tunes`.
     """
 
     def __init__(
@@ -49,6 +50,7 @@ class ReplicaTraits:
         first_edition: bool = False,
         may_step: bool = True,
         scales_tables: bool = True,
+        suits_fine_tunes: bool = True,
     ) -> None:
         self.plan = plan
         self.inner = inner
@@ -74,6 +76,7 @@ class ReplicaTraits:
             may_step=self.may_step,
             gradients=self.gradients,
             scaled_tables=self.tables.names,
+            suits_fine_tunes=suits_fine_tunes,
         )
         self.follow(inner.parameters, inner.optimizers)
 
@@ -121,15 +124,19 @@ class ReplicaTraits:
 
     @property
     def has_sparse_changes(self) -> bool:
-        """Whether few of the weights move in a round, which plain signs carry badly."""
-        return self.has_16_bits or any(self.sender(sync).mostly_tables for sync in self.plan)
+        """Whether few of the weights make up most of a change, which plain signs carry badly."""
+        return self.rotates_signs or any(self.sender(sync).mostly_tables for sync in self.plan)
 
     @property
     def rotates_signs(self) -> bool:
         """Whether messages of one bit are those of :func:`with_rotation`."""
         # Only the rule of slow_link knows tables. Runs that began under its earlier rule keep their signs.
-        bounded = [sync for sync in self.plan if isinstance(sync.outer, BoundedNesterov)]
-        return self.has_16_bits or any(self.sender(sync).mostly_tables for sync in bounded)
+        senders = [self.sender(sync) for sync in self.plan if isinstance(sync.outer, BoundedNesterov)]
+        # The steps of SGD differ in size as gradients do. Without optimizers, SGD is only assumed.
+        has_sgd = bool(self.inner.optimizers) and any(sender.inner == "sgd" for sender in senders)
+        if has_sgd and self._found.suits_fine_tunes:
+            return True
+        return self.has_16_bits or any(sender.mostly_tables for sender in senders)
 
     def with_suitable_codec(self, sync: Sync) -> Sync:
         """Return a sync with the codec that suits the changes of the weights."""

@@ -8,6 +8,12 @@ In each round, for each tensor::
     shared  -= mean(messages) + momentum * velocity
 
 So a change that repeats in every round moves the shared model by *gain* times itself. A gain of 1 is plain averaging.
+
+Orthogonalizing shortens the leading directions of a change, along which a fine-tune still has far to go. So while a matrix
+moves little, only a share of its change is orthogonalized, and no direction gets shorter than under plain averaging::
+
+    share = max(1 - KEPT / gain, rounds so far * largest element in a row of the change / FAR), at most 1
+
 Embedding tables take the plain mean of the changes, without momentum. Their inner steps are longer instead, see
 :mod:`lightning_dopt.engine.table_steps`.
 
@@ -45,6 +51,12 @@ from lightning_dopt.sync.what import matches
 
 Peaks = dict[str, Tensor]
 """For each matrix, the largest row norm that a change between two own steps has had."""
+FAR = 0.04
+"""The distance of single weights from which the whole change of their matrix is orthogonalized."""
+KEPT = 1.2
+"""The multiple of a change that is not orthogonalized before that. With 1, fine-tunes of classifiers end a little behind DDP."""
+FOR_AVERAGING = math.sqrt(2)
+"""The gain that gives the mean of two replicas of Adam the length of DDP's step. The momentum adds that for more replicas."""
 
 
 @dataclass(eq=False, repr=False)
@@ -58,11 +70,11 @@ class BoundedNesterov(Nesterov):
             newly initialized layer has a norm of about 1. ``None`` amplifies changes of any size.
         table_gain: The gain of the tables that ``scale_tables`` leaves out, unless the inner optimizer is SGD. Any other value
             than the default applies to all tables, in place of ``scale_tables``.
-        head_gain: The largest gain of heads after the ramp. Most tokens are in no batch, and a large gain amplifies the noise in
-            their rows.
+        head_gain: Any other value than the default is the largest gain of heads after the ramp. Otherwise they have the gain
+            of layers, except in runs that began before 0.8.0.
         ramp: Rounds in which the momentum rises from 0. An empty momentum would slow down a short run.
         first_gain: With Adam, the gain at the beginning of the ramp. Other optimizers begin at 1.
-        first_share: The share of a change that is orthogonalized at the beginning of the ramp. It rises to 1.
+        first_share: The largest share of a change that is orthogonalized at the beginning of the ramp. It rises to 1.
         round_steps: The learning rate grows with the square root of a round's length, and is ``lr`` at this length.
         long_factor: With Adam, the limit of that growth. With other optimizers it is 1.
         sign_factor: With Adam, a factor on the learning rate for messages of one bit, which carry only a part of the change.
@@ -72,7 +84,9 @@ class BoundedNesterov(Nesterov):
         inner: The kind of the inner optimizer: ``"sgd"``, ``"adam"`` or ``"muon"``. ``None`` takes it from the optimizer.
         roles: Overrides the roles that parameters have by their modules. Maps patterns of names, such as ``"*.items"``, to
             ``"table"``, ``"head"``, ``"kernel"`` or ``"other"``. The last pattern that matches counts.
-        adapter_gain: Replaces ``first_gain`` for the matrices of LoRA, which have ``lora_`` in their names.
+        adapter_gain: The matrices of LoRA, which have ``lora_`` in their names, only get the gain that makes up for the
+            averaging. More acts as a higher learning rate, and the model forgets more. Any other value than the default
+            treats them like other matrices, with this in place of ``first_gain``.
         own_gain: With Adam, the largest gain of a replica's own outer steps after the ramp; ``None`` takes no such steps. They
             need 2 bytes for each weight.
         own_bound: Lowers that gain for a matrix that moves fast. Its largest change so far is amplified to at most this norm
@@ -117,15 +131,25 @@ class BoundedNesterov(Nesterov):
     @override
     def shape(self, changes: Mapping[str, Tensor], sender: Sender, message: Message) -> None:
         """Turn changes into a message; see :meth:`Outer.shape`."""
-        progress = self._progress(_rounds(message.optimizer) + 1)
+        rounds = _rounds(message.optimizer) + 1
+        progress = self._progress(rounds)
         has_own_steps = self.takes_own_steps(sender, message.steps)
+        orthogonalized = []
         if message.isotropic and sender.inner != "muon" and not has_own_steps:
-            self._orthogonalize(changes, sender, share=_between(self.first_share, 1.0, progress))
+            orthogonalized = [name for name, change in changes.items() if _is_free_matrix(name, change, sender)]
+        most_share = _between(self.first_share, 1.0, progress)
+        if not sender.suits_fine_tunes:
+            _orthogonalize(changes, orthogonalized, sender, most_share)
+            orthogonalized = []
+        shares: dict[str, Tensor] = {}
 
         momentum = self.momentum * progress
         if message.optimizer.param_groups[0].get("has_variates"):
             momentum *= self.variates_factor
         lr = self._learning_rate(sender.inner, message)
+        if sender.suits_fine_tunes:
+            # Neither short rounds nor Muon take a gain below that of plain averaging.
+            lr = max(lr, min(self.lr, 1.0 - self.momentum))
         # Each own step has kept within the bound, and such steps add up like noise.
         room = math.sqrt(message.steps / self.round_steps) if has_own_steps else 1.0
 
@@ -134,6 +158,7 @@ class BoundedNesterov(Nesterov):
         scale = (1.0 - momentum) / self.lr
         table_scale = 1.0 / ((1.0 + momentum) * self.lr)
 
+        limits_heads = not sender.suits_fine_tunes or self.head_gain != BoundedNesterov.head_gain
         at_once = min((stacks.at_once(change.device) for change in changes.values()), default=0)
         for names in stacks.groups(changes, lambda name: (changes[name].shape, self.own_kind(name, sender)), at_once):
             role = sender.role(names[0])
@@ -141,13 +166,19 @@ class BoundedNesterov(Nesterov):
             if has_own_steps:  # which have had the first gain
                 first_gain = self.sign_factor if message.signs else 1.0
             gain = _between(first_gain, lr, progress) / (1.0 - momentum)
-            if role == "head":
+            if role == "head" and limits_heads:
                 gain = min(gain, _between(first_gain, self.head_gain, progress))
+            if self._is_plain_adapter(names[0], sender):
+                gain = first_gain
             with stacks.stacked([changes[name] for name in names]) as stack:
                 if role == "table":
                     stack.mul_(self._table_gain(names[0], sender) * table_scale)
-                else:
-                    stack.mul_(self._bounded(gain, stack, role, room) * scale)
+                    continue
+                gains = self._bounded(gain, stack, role, room)
+                if names[0] in orthogonalized:
+                    shares.update(zip(names, _shares(stack, gains, rounds, most_share).unbind(), strict=True))
+                stack.mul_(gains * scale)
+        _orthogonalize(changes, orthogonalized, sender, shares)
 
     def takes_own_steps(self, sender: Sender, steps: int) -> bool:
         """Return whether a replica takes outer steps of its own in rounds of this length."""
@@ -169,7 +200,8 @@ class BoundedNesterov(Nesterov):
 
     def own_kind(self, name: str, sender: Sender) -> tuple[object, ...]:
         """Return all that :meth:`shape` and :meth:`own_steps` take from the name of a tensor."""
-        return sender.role(name), name in sender.masked, self._first_gain(name, sender), self._table_gain(name, sender)
+        gains = self._first_gain(name, sender), self._table_gain(name, sender), self._is_plain_adapter(name, sender)
+        return sender.role(name), name in sender.masked, *gains
 
     def own_steps(
         self, names: Sequence[str], changes: Tensor, sender: Sender, step: int, period: int, peaks: Peaks
@@ -178,47 +210,47 @@ class BoundedNesterov(Nesterov):
         role = sender.role(names[0])
         if role == "table" or self.own_gain is None or changes.numel() == 0:
             return
-        if names[0] not in sender.masked:
-            share = _between(self.first_share, 1.0, self._progress(step // self.round_steps))
-            make_each_isotropic(changes, share, project=role == "head")
-        first_gain = _between(self._first_gain(names[0], sender), 1.0, self._progress(step // period))
+        orthogonalizes = _is_free_matrix(names[0], changes[0], sender)
+        most_share = _between(self.first_share, 1.0, self._progress(step // self.round_steps))
+        if orthogonalizes and not sender.suits_fine_tunes:
+            make_each_isotropic(changes, most_share, project=role == "head")
+        is_plain_adapter = self._is_plain_adapter(names[0], sender)
+        first_gain = self._first_gain(names[0], sender)
+        if not is_plain_adapter:
+            first_gain = _between(first_gain, 1.0, self._progress(step // period))
         row_norms = _row_norms(changes, role)
         gains = torch.full_like(row_norms, first_gain)
         if self.bound is not None and first_gain > 1.0:
             gains = (self.bound / row_norms).clamp(1.0, first_gain)
-        if changes.dim() > 2:
+        if changes.dim() > 2 and not is_plain_adapter:
             # A limit on the present change would loosen as the learning rate falls, and so undo its decay.
             largest = _raise_peaks(peaks, names, row_norms)
             gains = (self.own_bound * period / largest).clamp(max=self.own_gain).clamp(min=gains)
+        if orthogonalizes and sender.suits_fine_tunes:
+            # A round has at least two own steps.
+            taken = step / max(self.round_steps, period / 2)
+            make_each_isotropic(changes, _shares(changes, gains, taken, most_share), project=role == "head")
         changes.view(len(names), -1).mul_(gains[:, None])
 
     def _first_gain(self, name: str, sender: Sender) -> float:
         """Return the gain of a tensor at the beginning of the ramp."""
         if sender.inner != "adam":
             return 1.0
+        if self._is_plain_adapter(name, sender):
+            return FOR_AVERAGING
         if "lora_" in name and not sender.first_edition:
             return self.adapter_gain
         return self.first_gain
+
+    def _is_plain_adapter(self, name: str, sender: Sender) -> bool:
+        """Return whether a tensor is a matrix of LoRA, whose gain only makes up for the averaging."""
+        return "lora_" in name and sender.suits_fine_tunes and self.adapter_gain == BoundedNesterov.adapter_gain
 
     def _table_gain(self, name: str, sender: Sender) -> float:
         # The steps of SGD are linear in the gradients, so their mean needs no correction.
         if sender.inner == "sgd" or name in sender.scaled_tables:
             return 1.0
         return self.table_gain
-
-    def _orthogonalize(self, changes: Mapping[str, Tensor], sender: Sender, share: float) -> None:
-        """Make the singular values of each matrix about equal, which restores the directions that a mean shrinks."""
-        layers, heads = [], []
-        for name, change in changes.items():
-            if name in sender.masked or sender.role(name) == "table":
-                continue
-            if sender.role(name) == "head":
-                heads.append(change)
-            else:
-                layers.append(change)
-        make_isotropic(layers, share)
-        # The rows of absent tokens all move one way. If the norm were kept, the size of that would go to every other direction.
-        make_isotropic(heads, share, project=True)
 
     def _learning_rate(self, inner: Inner, message: Message) -> float:
         """Return the outer learning rate after the ramp."""
@@ -314,6 +346,36 @@ class BoundedNesterov(Nesterov):
 def _rounds(optimizer: Optimizer) -> int:
     """Return the number of outer steps so far. It is an option of the optimizer, so it is saved and reset with it."""
     return int(optimizer.param_groups[0].get("rounds", 0))
+
+
+def _is_free_matrix(name: str, change: Tensor, sender: Sender) -> bool:
+    """Return whether a change may be orthogonalized."""
+    return change.dim() > 1 and change.numel() > 0 and name not in sender.masked and sender.role(name) != "table"
+
+
+def _shares(changes: Tensor, gains: Tensor | float, rounds: float, most: float) -> Tensor:
+    """Return the share to orthogonalize for each matrix of a stack. They stay on its device, so that the host does not wait.
+
+    The distance is that of all rounds at the present pace, which needs no state. The mean over the rows ignores the few large
+    elements that rounding to 16 bits leaves.
+    """
+    pace = torch.linalg.vector_norm(changes.flatten(2), math.inf, dim=2).mean(1)
+    of_gain = 1.0 - KEPT / gains
+    if isinstance(of_gain, Tensor):
+        of_gain = of_gain.view(-1)
+    shares: Tensor = pace.mul_(rounds / FAR).clamp_(min=of_gain).clamp_(max=most)
+    return shares
+
+
+def _orthogonalize(
+    changes: Mapping[str, Tensor], names: Sequence[str], sender: Sender, share: float | Mapping[str, Tensor]
+) -> None:
+    """Make the singular values of each matrix about equal, which restores the directions that a mean shrinks."""
+    # In a head, the rows of absent tokens all move one way. If its norm were kept, that size would go to every other direction.
+    for project in (False, True):
+        chosen = [name for name in names if (sender.role(name) == "head") == project]
+        shares = [share[name] for name in chosen] if isinstance(share, Mapping) else share
+        make_isotropic([changes[name] for name in chosen], shares, project)
 
 
 def _raise_peaks(peaks: Peaks, names: Sequence[str], row_norms: Tensor) -> Tensor:

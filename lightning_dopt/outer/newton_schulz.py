@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import Tensor
@@ -27,7 +27,7 @@ _BANDS = 8
 """Bands of rows in which one triangle of a symmetric product is computed: 9/16 of the operations of the whole."""
 
 
-def make_isotropic(tensors: Iterable[Tensor], share: float = 1.0, project: bool = False) -> None:
+def make_isotropic(tensors: Iterable[Tensor], share: float | Sequence[Tensor] = 1.0, project: bool = False) -> None:
     """Replace each matrix ``D = U S V^T``, in place, by a multiple of ``O = U p(S) V^T``, where ``p(S)`` is about 1.
 
     The result has the norm ``|D| cos(D, O)^w`` with ``w = min(1, FEW / |O|^2)``. So a matrix with many directions keeps its norm,
@@ -38,48 +38,57 @@ def make_isotropic(tensors: Iterable[Tensor], share: float = 1.0, project: bool 
 
     Args:
         tensors: Contiguous, on one device and of one dtype.
-        share: Weight of that result in a mix with the matrix as it was.
+        share: Weight of that result in a mix with the matrix as it was: one for all, or a scalar on the device for each tensor.
         project: Whether ``w`` is 1, however many directions a matrix has.
     """
-    matrices = [tensor for tensor in tensors if _is_matrix(tensor.shape)]
-    if share == 0.0 or not matrices:
+    tensors = list(tensors)
+    chosen = [k for k, tensor in enumerate(tensors) if _is_matrix(tensor.shape)]
+    if share == 0.0 or not chosen:
         return
     single = []
-    for group in stacks.groups(matrices, lambda tensor: (tensor.shape, None), stacks.at_once(matrices[0].device)):
-        if len(group) == 1 or uses_half(group[0].flatten(1)):
+    for group in stacks.groups(chosen, lambda k: (tensors[k].shape, None), stacks.at_once(tensors[0].device)):
+        if len(group) == 1 or uses_half(tensors[group[0]].flatten(1)):
             single += group
             continue
-        with stacks.stacked(group) as stack:
-            make_each_isotropic(stack, share, project)
-    _without_copies(single, share, project)
+        with stacks.stacked([tensors[k] for k in group]) as stack:
+            make_each_isotropic(stack, _shares_of(share, group), project)
+    _without_copies({k: tensors[k] for k in single}, share, project)
 
 
-def _without_copies(tensors: Iterable[Tensor], share: float, project: bool) -> None:
-    """Treat matrices where they are, a few rows at a time."""
-    by_side: dict[int, list[Tensor]] = {}
-    for tensor in tensors:
+def _shares_of(share: float | Sequence[Tensor], indices: Sequence[int]) -> float | Tensor:
+    if isinstance(share, Sequence):
+        return stacks.stack([share[k] for k in indices])
+    return share
+
+
+def _without_copies(tensors: dict[int, Tensor], share: float | Sequence[Tensor], project: bool) -> None:
+    """Treat matrices where they are, a few rows at a time. Their keys are their places in ``share``."""
+    talls = {}
+    by_side: dict[int, list[int]] = {}
+    for k, tensor in tensors.items():
         tall = tensor.flatten(1)
         if tall.shape[0] < tall.shape[1]:
             tall = tall.T
         if uses_half(tall):
-            _in_half(tall, share, project)
+            _in_half(tall, _shares_of(share, [k]), project)
         else:
-            by_side.setdefault(tall.shape[1], []).append(tall)
+            talls[k] = tall
+            by_side.setdefault(tall.shape[1], []).append(k)
 
     # Matrices with the same shorter side have Gram matrices of one shape, so their iterations run as a batch.
-    for side, matrices in by_side.items():
+    for side, indices in by_side.items():
         count = max(1, _TILE // side**2)
-        for first in range(0, len(matrices), count):
-            batch = matrices[first : first + count]
-            factors = _factors(torch.stack([_gram(tall) for tall in batch]), share, project)
-            for tall, factor in zip(batch, factors, strict=True):
-                _multiply(tall, factor)
+        for first in range(0, len(indices), count):
+            batch = indices[first : first + count]
+            factors = _factors(torch.stack([_gram(talls[k]) for k in batch]), _shares_of(share, batch), project)
+            for k, factor in zip(batch, factors, strict=True):
+                _multiply(talls[k], factor)
 
 
-def make_each_isotropic(stack: Tensor, share: float = 1.0, project: bool = False) -> None:
+def make_each_isotropic(stack: Tensor, share: float | Tensor = 1.0, project: bool = False) -> None:
     """Do :func:`make_isotropic` for the tensors in a contiguous stack, with the launches of one and the scratch of all."""
-    if len(stack) == 1 or share == 0.0 or not _is_matrix(stack.shape[1:]) or uses_half(stack[0].flatten(1)):
-        make_isotropic(stack.unbind(), share, project)
+    if len(stack) == 1 or not _is_matrix(stack.shape[1:]) or uses_half(stack[0].flatten(1)):
+        make_isotropic(stack.unbind(), share.unbind() if isinstance(share, Tensor) else share, project)
         return
     tall = stack.flatten(2)
     if tall.shape[1] < tall.shape[2]:
@@ -96,7 +105,7 @@ def uses_half(matrix: Tensor) -> bool:
     return matrix.device.type != "cpu" and matrix.dtype == torch.float32 and min(matrix.shape) >= _LARGE
 
 
-def _in_half(tall: Tensor, share: float, project: bool) -> None:
+def _in_half(tall: Tensor, share: float | Tensor, project: bool) -> None:
     """Treat one matrix with products in float16; sums and norms stay in float32."""
     side = tall.shape[1]
     unit = (torch.linalg.vector_norm(tall) / _HALF_NORM).clamp_(min=torch.finfo(tall.dtype).tiny)
@@ -156,7 +165,7 @@ def _gram(tall: Tensor) -> Tensor:
     return gram
 
 
-def _factors(gram: Tensor, share: float, project: bool) -> Tensor:
+def _factors(gram: Tensor, share: float | Tensor, project: bool) -> Tensor:
     """Return ``Q`` for each ``D^T D`` of a batch, so that ``D Q`` is the result."""
     tiny = torch.finfo(gram.dtype).tiny
     gram /= gram.amax((1, 2), keepdim=True).clamp_(min=tiny)  # the squares in the norm could underflow
@@ -166,7 +175,9 @@ def _factors(gram: Tensor, share: float, project: bool) -> Tensor:
     square = matmul(factor, gram).mul_(factor).sum((1, 2), keepdim=True)
     energy = gram.diagonal(dim1=1, dim2=2).sum(1).view_as(square).clamp_(min=1.0)  # unless it is zero
     factor.mul_(_multiple(energy, overlap, square, project))
-    if share != 1.0:
+    if isinstance(share, Tensor):
+        factor.mul_(share[:, None, None]).diagonal(dim1=1, dim2=2).add_(1.0 - share[:, None])
+    elif share != 1.0:
         factor.mul_(share).diagonal(dim1=1, dim2=2).add_(1.0 - share)
     return factor
 

@@ -41,6 +41,9 @@ class Sender(NamedTuple):
     """What it sends in place of changes, in pooled rounds."""
     scaled_tables: Collection[str] = ()
     """Names of the tables with inner steps that already make up for the averaging."""
+    suits_fine_tunes: bool = True
+    """Whether the run began with 0.8.0 or later. Earlier ones orthogonalize however little weights move, and amplify
+    adapters more and heads less."""
 
     @classmethod
     def of(

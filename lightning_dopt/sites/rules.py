@@ -62,6 +62,10 @@ class Rules:
     scales_tables: bool
     """Whether ``Plan.scale_tables`` counts."""
 
+    # From format 7 on:
+    suits_fine_tunes: bool
+    """See :attr:`~lightning_dopt.outer.shaping.Sender.suits_fine_tunes`."""
+
     @classmethod
     def of(cls, run_format: int, options: SiteOptions) -> Rules:
         """Return the rules for a site with these options."""
@@ -92,4 +96,5 @@ class Rules:
             shares_evaluations=run_format >= 4 and has_launcher,
             returns_together=run_format >= 5,
             scales_tables=run_format >= 6,
+            suits_fine_tunes=run_format >= 7,
         )

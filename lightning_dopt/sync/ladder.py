@@ -94,10 +94,10 @@ def codec_of(bits: int) -> ErrorFeedback:
 
 
 def rotating_codec() -> ErrorFeedback:
-    """Return the codec of one bit for weights of 16 bits, and for embedding tables.
+    """Return the codec of one bit for weights of 16 bits, for embedding tables, and under SGD.
 
-    At a fine-tuning rate, most steps of the former are rounded away, and most rows of a table are in no batch. Signs carry
-    little of so sparse a change, unless it is rotated first.
+    At a fine-tuning rate, most steps of the former are rounded away, and most rows of a table are in no batch. Under SGD, a few
+    large gradients make up most of a step. Signs carry little of so sparse a change, unless it is rotated first.
     """
     return ErrorFeedback(DRIVE(), decay=0.5)
 

@@ -1,7 +1,7 @@
 """Estimate whether a run of ``slow_link`` reaches a loss sooner than its fastest machine would alone.
 
-The constants are fitted to one small GPT on two machines, in the manual's measurements of long rounds. A test compares them
-with its measurements of up to sixteen machines, on another job.
+The constants are fitted to one small GPT on two machines, in the manual's measurements of long rounds.
+For more machines they are an extrapolation.
 """
 
 from __future__ import annotations

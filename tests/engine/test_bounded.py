@@ -7,6 +7,7 @@ from torch.nn.utils import prune
 
 import lightning_dopt as dopt
 from lightning_dopt._earlier.defaults import of_format
+from lightning_dopt._earlier.rules import Rules
 from lightning_dopt.cli.describe import describe
 from lightning_dopt.comm import SimulatedWorld
 from lightning_dopt.engine import assembly
@@ -34,9 +35,10 @@ def every(steps, outer, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["other", "head"])
-def test_it_equals_the_rule_by_hand(role):
+@pytest.mark.parametrize(("lr", "is_bounded"), [(0.01, True), (3e-4, False)])
+def test_it_equals_the_rule_by_hand(lr, is_bounded, role):
     live = [TARGETS[0, 0] * 0 for _ in range(2)]
-    optimizers = [torch.optim.Adam([w], 0.01) for w in live]
+    optimizers = [torch.optim.Adam([w], lr) for w in live]
     shared, velocity, bounds = live[0].clone(), 0.0, set()
     for round_ in range(1, 19):
         ramp = min(1, round_ / 16)
@@ -46,17 +48,19 @@ def test_it_equals_the_rule_by_hand(role):
                 w.grad = w - target
                 optimizer.step()
             change = shared - w
-            make_isotropic([change], 0.5 + ramp / 2, project=role == "head")
-            most = (1.7 - ramp) / (1 - momentum) if role == "other" else 1.7 - 0.5 * ramp
+            most = (1.7 - ramp) / (1 - momentum)
             gain = min(most, max(1.0, 0.2 / float(change.square().sum(1).mean().sqrt())))
             bounds.add(1.0 < gain < most)
+            distance = round_ * float(change.abs().amax(1).mean())
+            share = min(0.5 + ramp / 2, max(1 - 1.2 / gain, distance / 0.04))
+            make_isotropic([change], share, project=role == "head")
             mean = mean + gain * (1 - momentum) * change / 2
         velocity = momentum * velocity + mean
         shared = shared - mean - momentum * velocity
         for w in live:
             w.copy_(shared)
-    assert bounds == {True, False}
-    run = simulation(every(8, BoundedNesterov(roles={"w": role}))).run(18 * 8)
+    assert (True in bounds) == is_bounded
+    run = simulation(every(8, BoundedNesterov(roles={"w": role})), lr=lr).run(18 * 8)
     torch.testing.assert_close(run.stacked("w")[1], shared)
 
 
@@ -101,10 +105,14 @@ class Muon(torch.optim.SGD):
     ],
 )
 def test_small_changes_of_ordinary_layers_get_the_steps_of_scaled_nesterov(optimizer, n, steps, codec, lr):
-    ours, theirs = (
-        simulation(every(steps, outer, codec=codec), n, 1e-4, optimizer=optimizer).run(18 * steps).stacked("w")
+    """In runs that began before 0.8.0."""
+    runs = [
+        simulation(every(steps, outer, codec=codec), n, 1e-4, optimizer=optimizer)
         for outer in (BoundedNesterov(), ScaledNesterov(lr))
-    )
+    ]
+    for engine in runs[0].engines:
+        engine.take_rules(Rules(began=7))
+    ours, theirs = (run.run(18 * steps).stacked("w") for run in runs)
     torch.testing.assert_close(ours, theirs)
 
 
@@ -114,7 +122,7 @@ def test_small_changes_of_ordinary_layers_get_the_steps_of_scaled_nesterov(optim
         ("other", 0.01, 7 / 3),
         ("other", 0.1, 2.0),
         ("other", 5.0, 1.0),
-        ("head", 0.01, 1.2),
+        ("head", 0.01, 7 / 3),
         ("table", 0.01, 1.0),
         ("kernel", 0.08, 1.25),
     ],

@@ -17,6 +17,7 @@ from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.outer.newton_schulz import make_isotropic
 from lightning_dopt.sync.ladder import RUNGS, IntervalTimes, Ladder, Rung, codec_of, excess
 from tests.support.fitted_links import FAST, SHAPES, SLOW, STEP, TARGETS, backward, sgd, simulation, start
+from tests.support.fitted_links import plain_signs as plain_signs
 
 
 def weights(run):
@@ -50,9 +51,10 @@ def by_hand(n, momentum, sends, overlap=None):
         k, codec, ramp = order[interval % 4], codec_of(sends[step]), min(1, (interval // 4 + 1) / 16)
         changes, level = anchor[k] - x[:, k], anchor[k] - x[:, k]
         make_isotropic(list(level))
-        changes = changes.lerp(level, 0.5 + ramp / 2)
         row_norms = changes.square().sum(2, keepdim=True).mean(1, keepdim=True).sqrt()
         gains = (0.2 / row_norms).clamp(1.0, (1 - 0.3 * ramp) / (1 - 0.7 * ramp))
+        distances = (interval // 4 + 1) * changes.abs().amax(2, keepdim=True).mean(1, keepdim=True)
+        changes = changes.lerp(level, torch.maximum(1 - 1.2 / gains, distances / 0.04).clamp(max=0.5 + ramp / 2))
         changes *= gains * (1 - 0.7 * ramp) / 0.7
         error[:, k] = codec.decay * error[:, k] + changes
         messages = torch.stack([codec.codec.roundtrip(own) for own in error[:, k]])

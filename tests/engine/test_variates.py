@@ -267,11 +267,13 @@ def test_hidden_layers_of_deep_networks_get_no_variates(dimensions, roles, expec
 
 
 @pytest.mark.parametrize(("first_edition", "ratio"), [(False, 2.8 / 1.7), (True, 1.0)])
-def test_adapters_begin_with_a_higher_gain(first_edition, ratio):
+def test_adapters_of_earlier_runs_begin_with_a_higher_gain(first_edition, ratio):
     rule = dopt.outer.BoundedNesterov(bound=None, ramp=10**6)
     changes = {"q.lora_A.weight": torch.ones(1), "q.weight": torch.ones(1)}
     rule.shape(
-        changes, Sender("adam", first_edition=first_edition), Message(rule.build([torch.zeros(1)]), 8, False, True)
+        changes,
+        Sender("adam", first_edition=first_edition, suits_fine_tunes=False),
+        Message(rule.build([torch.zeros(1)]), 8, False, True),
     )
     assert float(changes["q.lora_A.weight"] / changes["q.weight"]) == pytest.approx(ratio, rel=1e-4)
 

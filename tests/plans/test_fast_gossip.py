@@ -5,8 +5,6 @@ from functools import partial
 
 import pytest
 import torch
-from lightning.pytorch import Trainer
-from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning.pytorch.strategies import StrategyRegistry
 
 import lightning_dopt as dopt
@@ -151,42 +149,3 @@ def test_replicas_that_differ_by_less_than_the_rounding_are_not_taken_for_differ
 
     simulation(plans.fast_gossip(order="awc", sync_every=sync_every), n, backward=fading).run(240)
     assert not [each for each in recwarn if "different data" in str(each.message)]
-
-
-class Line(BoringModel):
-    def __init__(self, optimizer, lr):
-        super().__init__()
-        self.make = partial(optimizer, lr=lr)
-
-    def configure_optimizers(self):
-        optimizer = self.make(self.parameters())
-        warmup = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: (step + 1) / 1000)
-        return [optimizer], [{"scheduler": warmup, "interval": "step"}]
-
-
-@pytest.mark.parametrize(
-    ("strategy", "optimizer", "lr", "warnings"),
-    [
-        (fast_gossip, torch.optim.AdamW, 0.03, 1),
-        (fast_gossip, torch.optim.AdamW, 0.04, 0),
-        (fast_gossip, torch.optim.SGD, 0.03, 0),
-        (partial(dopt.GossipStrategy, codec="rounded"), torch.optim.AdamW, 0.03, 0),
-        (partial(dopt.CompressedDDPStrategy, "adaptive", outer_step=True), torch.optim.AdamW, 0.03, 1),
-    ],
-)
-def test_a_run_that_moves_the_weights_little_is_warned_of_the_outer_step(strategy, optimizer, lr, warnings, recwarn):
-    Trainer(accelerator="cpu", devices=1, max_steps=8, strategy=strategy(), barebones=True).fit(Line(optimizer, lr))
-    said = [str(each.message) for each in recwarn if "outer_step=True" in str(each.message)]
-    assert len(said) == warnings
-    assert all("8 steps at a learning rate of 0.03" in line for line in said)
-
-
-def test_a_run_of_unknown_length_is_warned_at_its_end(recwarn):
-    class Stops(Line):
-        def on_train_batch_end(self, *_):
-            assert not [each for each in recwarn if "outer_step=True" in str(each.message)]
-            self.trainer.should_stop = self.global_step == 8
-
-    trainer = Trainer(accelerator="cpu", devices=1, max_epochs=-1, strategy=fast_gossip(), barebones=True)
-    trainer.fit(Stops(torch.optim.AdamW, 0.03))
-    assert sum("outer_step=True: 8 steps" in str(each.message) for each in recwarn) == 1

@@ -90,7 +90,7 @@ def test_a_feature_is_added_through_its_hooks_alone(tmp_path, monkeypatch):
 
 def test_each_format_has_the_features_of_the_one_before():
     lists = [features_of(Rules.of(number, LAUNCHED)) for number in range(1, log.FORMAT + 1)]
-    assert [len(features) for features in lists] == [3, 3, 6, 7, 7, 8]
+    assert [len(features) for features in lists] == [3, 3, 6, 7, 7, 8, 8]
     assert lists[-1] == list(FEATURES)
     assert all(set(lists[number]) <= set(lists[number + 1]) for number in range(len(lists) - 1))
 

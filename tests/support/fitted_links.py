@@ -1,16 +1,24 @@
 """Simulations of plans that follow the link."""
 
+import pytest
 import torch
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.engine.sync_runner import lanes_of
+from lightning_dopt.engine.traits import ReplicaTraits
 
 SHAPES = {f"layer.{k}.weight": (32, 32) for k in range(4)}
 STEP = 0.2
 FAST, SLOW = dopt.Link(mbit=1, ms=5), dopt.Link(mbit=0.002, ms=5)
 """A fragment has 544 bytes in four bits, and 136 in one."""
 TARGETS = torch.randn(8, 4, 32, 32, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.fixture(autouse=True)
+def plain_signs(monkeypatch):
+    """Under SGD, signs are rotated, and that would pad fragments this small to twice their size. Import this where bytes count."""
+    monkeypatch.setattr(ReplicaTraits, "rotates_signs", property(lambda traits: traits.has_16_bits))
 
 
 def start(rank):

@@ -9,7 +9,7 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.engine.table_steps import is_gossip
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.outer.pooled import few_updates_warning, long_rounds_warning
-from lightning_dopt.strategies.base.outer_momentum import few_rounds, warn_of_short_run
+from lightning_dopt.strategies.base.outer_momentum import few_rounds
 from lightning_dopt.sync import payoff
 from lightning_dopt.sync.ladder import RUNGS, Rung
 
@@ -48,7 +48,6 @@ class MethodNotices:
             self._tell_codec(engine.codec_fitter.codec, engine.step)
         if math.isinf(self.steps):
             self._warn_of_updates(engine, engine.step)
-            warn_of_short_run(engine, engine.step)
 
     def _warn_of_updates(self, engine: Engine, steps: float) -> None:
         """Warn of too few updates, if the start of the run could not foresee that."""
@@ -62,7 +61,6 @@ class MethodNotices:
         if self._has_told:
             return
         self._has_told = True
-        warn_of_short_run(engine, self.steps)
         if line := notice(engine, rung):
             rank_zero_info(line)
 

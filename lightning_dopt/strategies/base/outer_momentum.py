@@ -6,7 +6,6 @@ import functools
 import math
 from typing import Any
 
-from lightning_dopt.engine import Engine
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.outer import BoundedNesterov, FromOptimizer, GossipMomentum, Outer, ScaledNesterov
 from lightning_dopt.outer.pooled import few_updates_warning
@@ -14,8 +13,6 @@ from lightning_dopt.plan import Plan
 
 MODERATE = 0.5
 """The momentum that did best in all measurements with 12 to 80 rounds."""
-SHORT_RUN = 0.25
-"""Adam's learning rate times the steps of a run. Below it, ``fast_gossip`` has ended behind ``gossip`` on transformers."""
 
 
 def rounds_needed(momentum: float) -> int:
@@ -66,19 +63,6 @@ def warn_of_few_rounds(plan: Plan, trainer: Any) -> None:
         message = few_rounds(plan, trainer.estimated_stepping_batches)
         if message is not None:
             rank_zero_warn(message)
-
-
-def warn_of_short_run(engine: Engine, steps: float) -> None:
-    """Warn if a run may end while one direction still leads its changes. Orthogonalizing shortens the steps along that one."""
-    if not engine.plan.outer_step or engine.traits.sender(engine.plan.syncs[-1]).inner != "adam":
-        return
-    groups = [group for optimizer in engine.inner.optimizers for group in optimizer.param_groups]
-    rate = max(float(group.get("max_lr") or group.get("initial_lr") or group.get("lr") or 0.0) for group in groups)
-    if 0 < rate * steps < SHORT_RUN:
-        rank_zero_warn(
-            f"outer_step=True: {steps:.0f} steps at a learning rate of {rate:g} move the weights little, and the outer step "
-            'can then raise the loss; compare with a run without it, for fast_gossip with GossipStrategy(codec="rounded")'
-        )
 
 
 def _momentum(outer: Outer) -> float:

@@ -133,7 +133,7 @@ PER_LATE_STEP = Measured(0.0, 1.2, 2.5, "an estimate from trials with byte GPTs;
 
 FEWEST_STEPS = 0.7
 """The share of DDP's steps that ``slow_link`` needs at best from random weights: ``python -m benchmarks.same_loss``."""
-_LOWEST_LOSS = -0.095
+_LOWEST_LOSS = -0.084
 """Its best loss against DDP after equally many steps, with rounds of 8: ``python -m benchmarks.second_machine``."""
 _GAINING_ROUND, _MEASURED_REPLICAS = 16, 8
 """The longest round and the most replicas with which it has ended below DDP there."""
