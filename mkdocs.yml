@@ -75,6 +75,7 @@ plugins:
         measurements/other_learning.md: claims.md
         measurements/experts.md: claims.md
         measurements/failures.md: claims.md
+        measurements/many_machines.md: guides/many_machines.md
         measurements/port.md: reference/port.md
         measurements/relay.md: guides/hosted_ranks.md
         measurements/shared_bucket.md: guides/shared_bucket.md
@@ -237,7 +238,6 @@ nav:
           - Slow links: measurements/slow_links.md
           - Long rounds and different data: measurements/long_rounds.md
           - Hosted runs: measurements/hosted.md
-          - Many machines: measurements/many_machines.md
           - Time to the same loss: measurements/same_loss.md
           - Servers with several devices: measurements/servers.md
           - Local updates: measurements/local_updates.md

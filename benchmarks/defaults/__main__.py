@@ -1,6 +1,6 @@
 """``make tables``: measure all tables with a loss of ``slow_link`` again, after a change of its defaults.
 
-``DOPT_BENCHMARK_DATA`` names the folder of the data; see ``docs/measurements/index.md``. The last two benchmarks need a quiet
+``DOPT_BENCHMARK_DATA`` names the folder of the data; see ``docs/measurements/index.md``. The last benchmark needs a quiet
 machine. An interrupted call continues where it was.
 
 ``docs/_data/results/defaults.json`` holds the fingerprint of the default, and the benchmarks that were measured with it.
@@ -28,7 +28,7 @@ BEGUN, MEASURED = "begun", "measured"
 _NOTING = threading.Lock()
 
 
-def measure(names: Sequence[str], data: str) -> None:
+def measure(names: Sequence[str]) -> None:
     """Run the named benchmarks. Without names, run those that are outdated, or all if none is."""
     record, present = tables.stored("defaults"), fingerprint.take()
     if fingerprint.differences(record["fingerprint"], present):
@@ -40,18 +40,18 @@ def measure(names: Sequence[str], data: str) -> None:
     def run_queue(queue: int | None) -> None:
         for name in chosen:
             if BENCHMARKS[name].queue == queue:
-                _run(name, data, record)
+                _run(name, record)
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(run_queue, {benchmark.queue for benchmark in BENCHMARKS.values()} - {None}))
     run_queue(None)
 
 
-def _run(name: str, data: str, record: dict[str, Any]) -> None:
+def _run(name: str, record: dict[str, Any]) -> None:
     if record["benchmarks"].get(name) != BEGUN:
         BENCHMARKS[name].forget()
         _note(record, name, BEGUN)
-    words = [word.format(data=data) for word in BENCHMARKS[name].command.split()]
+    words = BENCHMARKS[name].command.split()
     print("python -m", *words, flush=True)
     began = time.monotonic()
     if subprocess.call([sys.executable, "-m", *words], env=os.environ | {tables.DRAWN_LATER: "1"}):
@@ -74,7 +74,7 @@ def main() -> None:
         parser.error(f"{min(unknown)} is none of {', '.join(BENCHMARKS)}")
     if DATA not in os.environ:
         parser.error(f"set {DATA} to the folder of the data; see docs/measurements/index.md")
-    measure(names, os.environ[DATA])
+    measure(names)
     tables.write()
     print("The tables are drawn. Check the sentences around them, and the README's limits, against `git diff docs`.")
 

@@ -1,4 +1,4 @@
-"""The benchmarks that report a loss of ``slow_link``."""
+"""The benchmarks that report a loss of ``slow_link``, or of its outer step in another method."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ class Benchmark(NamedTuple):
     """A program that writes its results to ``docs/_data/results``.
 
     Attributes:
-        command: What follows ``python -m``; ``{data}`` stands for the folder of the data.
+        command: What follows ``python -m``.
         cache: The file of results, if the program does not repeat the runs that it holds.
-        word: A part of the names of the runs in that file that depend on the default. The empty text selects all.
+        words: Parts of the names of the runs in that file that depend on the default. The empty text selects all.
         queue: The queues run side by side, each in order. ``None`` is for wall times: these run last, one at a time.
     """
 
     command: str
     cache: str | None = None
-    word: str = ""
+    words: tuple[str, ...] = ("",)
     queue: int | None = 0
 
     def forget(self) -> None:
@@ -34,20 +34,19 @@ class Benchmark(NamedTuple):
         whole_runs.keep(path, kept)
 
     def _without_default(self, entries: dict[str, object]) -> dict[str, object]:
-        return {name: value for name, value in entries.items() if self.word not in name}
+        return {name: value for name, value in entries.items() if not any(word in name for word in self.words)}
 
 
+_WITH_THE_RULE = ("slow_link", "fast_gossip", "outer step")
 BENCHMARKS = {
-    "second_machine": Benchmark("benchmarks.second_machine", "second_machine", "slow_link"),
+    "second_machine": Benchmark("benchmarks.second_machine", "second_machine", ("slow_link",)),
     "ablation": Benchmark("benchmarks.second_machine.ablation", "rule_ablation"),
-    "same_loss": Benchmark("benchmarks.same_loss", "same_loss", "slow_link"),
-    "hosted": Benchmark("benchmarks.hosted.loss", "unequal_machines", queue=1),
-    "machines": Benchmark("benchmarks.hosted.machines", "machines", "host", queue=1),
+    "same_loss": Benchmark("benchmarks.same_loss", "same_loss", _WITH_THE_RULE),
+    "gossip_risks": Benchmark("benchmarks.same_loss.gossip_risks", "gossip_risks", _WITH_THE_RULE),
+    "widths": Benchmark("benchmarks.fine_tuning.widths", "widths", _WITH_THE_RULE),
+    "fine_tuning": Benchmark("benchmarks.fine_tuning", "fine_tuning", (*_WITH_THE_RULE, "rounds"), queue=1),
     "payoff": Benchmark("benchmarks.hosted.payoff", queue=1),
-    "outages": Benchmark("benchmarks.hosted.compact_loss {data}/tinyshakespeare/input.txt", queue=1),
-    "classes": Benchmark("benchmarks.recipes.different_classes", queue=1),
-    "different_data": Benchmark("benchmarks.hosted.different_data", "different_data", "slow_link", queue=1),
-    "planner": Benchmark("benchmarks.strategies.planned.choice --recipes llm", "planned", "slow_link", queue=1),
+    "different_data": Benchmark("benchmarks.hosted.different_data", "different_data", ("slow_link",), queue=1),
+    "planner": Benchmark("benchmarks.strategies.planned.choice --recipes llm", "planned", ("slow_link",), queue=1),
     "headline": Benchmark("benchmarks.headline --repeats 1", queue=None),
-    "readme_job": Benchmark("benchmarks.hosted.finetune", queue=None),
 }

@@ -21,7 +21,7 @@ from benchmarks import tables
 from benchmarks.same_loss import methods, runs
 from benchmarks.same_loss.clock import Place, step_time
 from benchmarks.same_loss.jobs import Job, Module, shapes_of
-from benchmarks.second_machine.jobs import Batch, _file, _windows
+from benchmarks.second_machine.jobs import Batch, _windows, data_file
 from benchmarks.support import whole_runs
 from benchmarks.support.whole_runs import Result
 from lightning_dopt import lowrank
@@ -47,7 +47,7 @@ def converted() -> nn.Module:
 
 @functools.cache
 def characters() -> tuple[Batch, Batch]:
-    text = torch.frombuffer(bytearray(_file("tinyshakespeare/input.txt").read_bytes()), dtype=torch.uint8)
+    text = torch.frombuffer(bytearray(data_file("tinyshakespeare/input.txt").read_bytes()), dtype=torch.uint8)
     _, tokens = text.unique(return_inverse=True)
     training, validation = tokens.tensor_split([len(tokens) * 9 // 10])
     return _windows(training, CONTEXT), _windows(validation, CONTEXT, most=128)

@@ -37,24 +37,19 @@ def _links(*links: float) -> dict[str, Place]:
 _ON_SIXTEEN = ("ddp", "fp16", "powersgd", "fast_gossip", "usual_rounds")
 SMALL = Grid(
     ("llama", "convnet", "recommender"),
-    _links(0.25, 1, 4, 16, 64),
+    _links(0.25, 1, 4, 16),
     tuple(method for method in TITLES if method != "adaptive_outer"),
 )
-WIDE = Grid(("wide",), _links(1, 4, 16, 64), ("ddp", "fp16", "powersgd"))
-"""The baselines of :mod:`~benchmarks.same_loss.real`, in which our methods choose their own settings."""
-PAUSES = Place(0.2, pauses=0.01)
 MANY = Grid(
-    ("llama on 16", "convnet on 16"),
+    ("llama on 16",),
     {
         "link 4": Place(4),
         "link 1.5, round trips of 50 ms": Place(1.5, round_trip=0.1),
-        "link 0.2, random pauses": PAUSES,
     },
     (*_ON_SIXTEEN, "adaptive_outer"),
 )
-LONG = Grid(("long llama on 16",), {"link 4": Place(4)}, (*_ON_SIXTEEN, "adaptive", "adaptive_outer"))
-MUON = Grid(("llama with muon",), LONG.places, (*_ON_SIXTEEN, "adaptive"))
-GRIDS = (SMALL, WIDE, MANY, LONG, MUON)
+MUON = Grid(("llama with muon",), {"link 4": Place(4)}, (*_ON_SIXTEEN, "adaptive"))
+GRIDS = (SMALL, MUON, MANY)
 
 
 @dataclass(frozen=True)

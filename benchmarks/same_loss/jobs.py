@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from benchmarks.second_machine import other_models
-from benchmarks.second_machine.jobs import Batch, _cifar, _file, _Logits, _windows
+from benchmarks.second_machine.jobs import Batch, _Logits, _windows, cifar, data_file
 from lightning_dopt.optim import Combined
 
 MACHINES = 4
@@ -127,7 +127,7 @@ def _loader(samples: Batch, batches: Any) -> DataLoader:
 
 @functools.cache
 def _characters() -> tuple[Batch, Batch]:
-    text = torch.frombuffer(bytearray(_file("tinyshakespeare/input.txt").read_bytes()), dtype=torch.uint8)
+    text = torch.frombuffer(bytearray(data_file("tinyshakespeare/input.txt").read_bytes()), dtype=torch.uint8)
     _, tokens = text.unique(return_inverse=True)
     training, validation = tokens.tensor_split([len(tokens) * 9 // 10])
     return _windows(training, 16), _windows(validation, 16, most=256)
@@ -143,7 +143,7 @@ def _llama(width: int = 64, hidden: int = 128) -> nn.Module:
 @functools.cache
 def _small_images() -> tuple[Batch, Batch]:
     """CIFAR-10 at 16 by 16 pixels. The training images also come mirrored."""
-    (images, labels), (held_images, held_labels) = _cifar()
+    (images, labels), (held_images, held_labels) = cifar()
     training = functional.avg_pool2d(torch.cat([images, images.flip(3)]), 2), labels.repeat(2)
     return training, (functional.avg_pool2d(held_images[:1024], 2), held_labels[:1024])
 
@@ -169,16 +169,6 @@ JOBS = {
         beta2=0.999,
         mostly_tables=True,
     ),
-    "wide": Job(
-        "wide Llama", functools.partial(_llama, 256, 320), _characters, 8, target=2.3, lr=2e-3, accumulated=(1, 3)
-    ),
 }
-
-
-def _on_sixteen(job: Job) -> Job:
-    return replace(job, title=f"{job.title} on 16", machines=16, accumulated=(1, 3), validate_every=12)
-
-
-JOBS |= {f"{name} on 16": _on_sixteen(JOBS[name]) for name in ("llama", "convnet")}
-JOBS["long llama on 16"] = replace(JOBS["llama on 16"], target=2.0, validate_every=24)
+JOBS["llama on 16"] = replace(JOBS["llama"], title="Llama on 16", machines=16, accumulated=(1, 3), validate_every=12)
 JOBS["llama with muon"] = replace(JOBS["llama"], title="Llama with Muon", lr=8e-3, accumulated=(1, 3), with_muon=True)

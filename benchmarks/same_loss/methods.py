@@ -29,7 +29,6 @@ TITLES = {
     "adaptive_outer": '`"adaptive_ddp"` with `outer_step=True`',
     "int8": "gradients in 8 bits",
     "int4": "gradients in 4 bits",
-    "outer": "fp16 hook with our outer step",
 }
 FREE = ("ddp", "accumulated", "fp16", "powersgd")
 """The rows that need only torch."""
@@ -43,19 +42,16 @@ class Option:
     Attributes:
         setting: Gives the steps.
         in_fp16: Whether messages have half their size, which is assumed to cost no steps.
-        sends_as: The plan with its messages, if not that of the setting.
     """
 
     setting: Setting
     in_fp16: bool = False
-    sends_as: dopt.Plan | None = None
 
     def step_time(self, job: Job, place: Place) -> float:
         """Return the time of an optimizer step, in passes."""
-        plan = self.sends_as or self.setting.plan
         if self.in_fp16:
             place = replace(place, link=place.link / 2)
-        return step_time(plan, shapes_of(job), place, self.setting.accumulated, job.machines)
+        return step_time(self.setting.plan, shapes_of(job), place, self.setting.accumulated, job.machines)
 
 
 @functools.cache
@@ -66,9 +62,6 @@ def options(job: Job, place: Place) -> dict[str, list[Option]]:
     rung = forecast(plans.slow_link(), job.machines, shapes, 128, link, 1.0, short_rounds=True).rung
     assert rung is not None
     usual = RUNGS[0] if rung == SHORT else rung
-    shortest = RUNGS[0] if job.mostly_tables else SHORT
-    # Both ranks of a linear setting form one replica, so its rounds send nothing.
-    outer = plans.slow_link(**shortest.options, within=2)
     ddp = [Setting("ddp", DDP, count, is_linear=True) for count in job.accumulated]
     codec = adaptive_codec(shapes, place.link, job.machines)
     return {
@@ -84,7 +77,6 @@ def options(job: Job, place: Place) -> dict[str, list[Option]]:
         "adaptive_outer": [with_outer_step(codec)],
         "int8": [compressed(dopt.Int8())],
         "int4": [compressed(dopt.Int4())],
-        "outer": [Option(Setting("outer step of slow_link", outer, is_linear=True), in_fp16=True, sends_as=DDP)],
     }
 
 

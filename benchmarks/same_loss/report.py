@@ -9,7 +9,7 @@ from statistics import fmean, stdev
 from typing import Any
 
 from benchmarks import tables
-from benchmarks.same_loss.cells import LONG, MANY, MUON, SMALL, Grid, fastest, ratio
+from benchmarks.same_loss.cells import MANY, MUON, SMALL, Grid, fastest, ratio
 from benchmarks.same_loss.clock import Place
 from benchmarks.same_loss.jobs import JOBS
 from benchmarks.same_loss.methods import FREE, TITLES
@@ -46,8 +46,7 @@ def all_tables() -> dict[str, tables.Table]:
     """The tables that follow from the stored steps."""
     return {
         "times": times(SMALL, "steps that sending the model takes"),
-        "many": times(MANY, "16 machines, Llama / ConvNet"),
-        "long": times(LONG, "Llama on 16 machines, to 2.0"),
+        "many": times(MANY, "Llama on 16 machines"),
         "muon": times(MUON, "Llama on four machines, with Muon"),
         "steps": steps(),
     }

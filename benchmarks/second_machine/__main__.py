@@ -1,6 +1,6 @@
 """What is a second machine worth? The final loss of one machine and DDP at their best learning rates, and of ``slow_link``.
 
-``python -m benchmarks.second_machine [JOB ...]`` takes about an hour on two cores. ``DOPT_BENCHMARK_DATA`` names a folder with Tiny
+``python -m benchmarks.second_machine [JOB ...]`` takes about a quarter of an hour. ``DOPT_BENCHMARK_DATA`` names a folder with Tiny
 Shakespeare and 12,000 images of CIFAR-10, see ``jobs.py``. Runs that ``docs/_data/results/second_machine.json`` holds are not
 repeated.
 

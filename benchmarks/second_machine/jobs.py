@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import argparse
 import functools
 import gzip
 import math
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy
@@ -17,13 +16,12 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.second_machine import other_models
-from recipes.llm import ByteGPT, TextFolder, architecture
+from recipes.llm import ByteGPT, TextFolder
 
 Batch = tuple[Tensor, Tensor]
 """Inputs and targets."""
 DATA = "DOPT_BENCHMARK_DATA"
 """Variable with the folder of ``tinyshakespeare/input.txt`` and ``cifar10_12k/cifar10_12k.npz``."""
-DISTILGPT2, SMOLLM, PYTHIA = "distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct", "EleutherAI/pythia-14m"
 
 
 @dataclass(frozen=True)
@@ -41,9 +39,6 @@ class Job:
         unseen: Whether the job had no part in choosing the defaults of ``slow_link``.
         optimizer: ``"adamw"``, ``"sgd"`` or ``"muon"``.
         sorted_by_target: Whether each rank has its own stretch of the samples, sorted by class.
-        bf16: Whether steps run under autocast.
-        pretrains: Whether the learning rate has the schedule of ``llm/pretrain``.
-        in_order: Whether each rank has its own stretch of the samples, in the order of the data.
         weight_decay: That of AdamW, for matrices and tables.
         beta2: The decay of its second moment.
     """
@@ -58,9 +53,6 @@ class Job:
     unseen: bool = False
     optimizer: str = "adamw"
     sorted_by_target: bool = False
-    bf16: bool = False
-    pretrains: bool = False
-    in_order: bool = False
     weight_decay: float = 0.1
     beta2: float = 0.95
 
@@ -71,8 +63,6 @@ class Job:
         order = torch.randperm(len(targets), generator=generator)
         if self.sorted_by_target:
             order = order[targets[order].argsort(stable=True)]
-        if self.in_order:
-            order = order.sort().values
         own = order.chunk(ranks)[rank]
         needed = self.steps * self.batch_size
         epochs = [own[torch.randperm(len(own), generator=generator)] for _ in range(math.ceil(needed / len(own)))]
@@ -80,8 +70,7 @@ class Job:
 
     def loss(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
         """Return the mean cross entropy of a batch, or the mean squared error if the targets are floats."""
-        with torch.autocast("cpu", torch.bfloat16, enabled=self.bf16):
-            logits = model(inputs)
+        logits = model(inputs)
         if targets.is_floating_point():
             return functional.mse_loss(logits, targets)
         return functional.cross_entropy(logits.float().flatten(0, -2), targets.flatten())
@@ -103,8 +92,6 @@ class Job:
 
     def factor(self, step: int) -> float:
         """Return the factor on the learning rate: a tenth of the steps warm up, then a cosine falls to a tenth."""
-        if self.pretrains:
-            return min((step + 1) / 100, 1.0, (self.steps - step) / (0.2 * self.steps))
         warmup = self.steps // 10
         if step < warmup:
             return (step + 1) / warmup
@@ -123,7 +110,8 @@ class Job:
         return torch.optim.AdamW(groups, rate, betas=(0.9, self.beta2), fused=True)
 
 
-def _file(name: str) -> Path:
+def data_file(name: str) -> Path:
+    """Return a file of the folder of the data."""
     if DATA not in os.environ:
         raise SystemExit(f"set {DATA} to the folder that holds {name}")
     return Path(os.environ[DATA], name)
@@ -145,33 +133,9 @@ def _python_sources(context: int) -> tuple[Batch, Batch]:
 
 
 @functools.cache
-def _shakespeare(tokenizer: str = DISTILGPT2) -> tuple[Batch, Batch]:
-    """The last tenth of the text is held out."""
-    from transformers import AutoTokenizer
-
-    text = _file("tinyshakespeare/input.txt").read_text()
-    tokens = torch.tensor(AutoTokenizer.from_pretrained(tokenizer)(text, verbose=False)["input_ids"])
-    cut = len(tokens) * 9 // 10
-    return _windows(tokens[:cut], 32), _windows(tokens[cut:], 32, most=96)
-
-
-@functools.cache
-def _two_corpora() -> tuple[Batch, Batch]:
-    """Equally many windows of Shakespeare and of Python's ``argparse.py``, one corpus after the other."""
-    from transformers import AutoTokenizer
-
-    tokenizer = AutoTokenizer.from_pretrained(PYTHIA)
-    training, validation = [], []
-    for file in (_file("tinyshakespeare/input.txt"), Path(argparse.__file__)):
-        tokens = torch.tensor(tokenizer(file.read_text()[:100_000], verbose=False)["input_ids"])
-        training.append(tokens[:16_000])
-        validation.append(tokens[16_000:17_600])
-    return _windows(torch.cat(training), 32), _windows(torch.cat(validation), 32)
-
-
-@functools.cache
-def _cifar() -> tuple[Batch, Batch]:
-    arrays = numpy.load(_file("cifar10_12k/cifar10_12k.npz"))
+def cifar() -> tuple[Batch, Batch]:
+    """Return the normalized images of CIFAR-10."""
+    arrays = numpy.load(data_file("cifar10_12k/cifar10_12k.npz"))
 
     def part(name: str) -> Batch:
         pictures = torch.from_numpy(arrays[f"{name}_images"]).permute(0, 3, 1, 2).contiguous()
@@ -185,7 +149,7 @@ def small_digits() -> tuple[Batch, Batch]:
     """Return MNIST at 14 by 14 pixels, as vectors."""
 
     def read(name: str, header: int) -> Tensor:
-        content = gzip.decompress(_file(f"mnist/{name}-ubyte.gz").read_bytes())
+        content = gzip.decompress(data_file(f"mnist/{name}-ubyte.gz").read_bytes())
         return torch.frombuffer(bytearray(content), dtype=torch.uint8, offset=header)
 
     def part(name: str) -> Batch:
@@ -196,20 +160,8 @@ def small_digits() -> tuple[Batch, Batch]:
 
 
 @functools.cache
-def _noisy_cifar() -> tuple[Batch, Batch]:
-    (images, _), _ = _cifar()
-    return other_models.with_noise(images[:4000])
-
-
-@functools.cache
-def _pasted_cifar() -> tuple[Batch, Batch]:
-    (images, _), _ = _cifar()
-    return other_models.with_discs(images)
-
-
-@functools.cache
 def _contexts() -> tuple[Batch, Batch]:
-    return other_models.contexts(_file("tinyshakespeare/input.txt").read_text())
+    return other_models.contexts(data_file("tinyshakespeare/input.txt").read_text())
 
 
 class _Logits(nn.Module):
@@ -221,31 +173,6 @@ class _Logits(nn.Module):
 
     def forward(self, tokens: Tensor) -> Tensor:
         return self.model(input_ids=tokens, use_cache=False).logits
-
-
-def _distilgpt2() -> nn.Module:
-    from peft import LoraConfig, get_peft_model
-    from transformers import AutoModelForCausalLM
-
-    model = AutoModelForCausalLM.from_pretrained(DISTILGPT2, attn_pdrop=0.0, embd_pdrop=0.0, resid_pdrop=0.0)
-    config = LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", fan_in_fan_out=True)
-    return _Logits(get_peft_model(model, config))
-
-
-def _pythia() -> nn.Module:
-    from transformers import AutoModelForCausalLM
-
-    return _Logits(AutoModelForCausalLM.from_pretrained(PYTHIA).float())
-
-
-def _llama() -> nn.Module:
-    return _Logits(architecture.create(SMOLLM, layers=2, width=64, changes={}, attention=None))
-
-
-def _resnet() -> nn.Module:
-    import timm
-
-    return timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=10)
 
 
 def _vit() -> nn.Module:
@@ -263,38 +190,21 @@ def _convnet() -> nn.Module:
 
 _SMALL_GPT = functools.partial(ByteGPT, n_layer=2, n_head=2, n_embd=64, context=32)
 _SHORT_SOURCES = functools.partial(_python_sources, 32)
-_LLAMA_TEXT, _PYTHIA_TEXT = (functools.partial(_shakespeare, tokenizer) for tokenizer in (SMOLLM, PYTHIA))
 
 JOBS = {
     "small_gpt": Job("a two-layer GPT", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 3e-3, seeds=3),
-    "resnet": Job("ResNet-18, pretrained, CIFAR-10", _resnet, _cifar, 32, 125, 3e-3, seeds=3),
-    "long_gpt": Job("the two-layer GPT, long", _SMALL_GPT, _SHORT_SOURCES, 4, 4000, 3e-3, unseen=True),
-    "lora": Job("distilgpt2 with LoRA, Shakespeare", _distilgpt2, _shakespeare, 2, 64, 3e-3, unseen=True),
-    "llama": Job("a Llama of `llm/pretrain`", _llama, _LLAMA_TEXT, 3, 300, 6e-3, pretrains=True),
-    "pythia": Job("Pythia-14M, all weights, Shakespeare", _pythia, _PYTHIA_TEXT, 2, 200, 2.5e-5, unseen=True),
-    "vit": Job("a small ViT, CIFAR-10", _vit, _cifar, 16, 300, 1.5e-3, seeds=3, unseen=True),
-    "sgd": Job("a ConvNet with SGD", _convnet, _cifar, 16, 300, 2.5e-2, seeds=3, optimizer="sgd"),
-    "non_iid": Job("a ConvNet, five classes a rank", _convnet, _cifar, 16, 300, 3e-3, seeds=3, sorted_by_target=True),
+    "vit": Job("a small ViT, CIFAR-10", _vit, cifar, 16, 300, 1.5e-3, seeds=3, unseen=True),
+    "sgd": Job("a ConvNet with SGD", _convnet, cifar, 16, 300, 2.5e-2, seeds=3, optimizer="sgd"),
+    "non_iid": Job("a ConvNet, five classes a rank", _convnet, cifar, 16, 300, 3e-3, seeds=3, sorted_by_target=True),
     "muon": Job("the two-layer GPT with Muon", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 6e-3, optimizer="muon"),
     "ratings": Job(
         "a recommender with two tables", other_models.Recommender, other_models.ratings, 256, 480, 4e-2, seeds=3
     ),
     "regression": Job("an MLP regression", other_models.mlp, other_models.table, 32, 800, 2e-2, seeds=3),
-    "denoiser": Job("a convolutional denoiser", other_models.denoiser, _noisy_cifar, 4, 400, 1.6e-2),
-    "clicks": Job("clicks from bags of features", other_models.clicker, other_models.clicks, 64, 400, 2e-2, seeds=3),
-    "corpora": Job(
-        "Pythia-14M, a corpus for each rank", _pythia, _two_corpora, 2, 64, 5e-5, unseen=True, in_order=True
-    ),
-    "forecast": Job("a GRU forecaster", other_models.Forecaster, other_models.series, 16, 400, 2e-2, seeds=3),
     "graphs": Job(
         "a graph network", other_models.GraphNetwork, other_models.graphs, 16, 600, 1e-2, seeds=3, unseen=True
-    ),
-    "segments": Job(
-        "a U-Net that segments images", other_models.UNet, _pasted_cifar, 4, 600, 8e-3, seeds=3, unseen=True
     ),
     "words": Job(
         "word vectors, Shakespeare", other_models.word_vectors, _contexts, 128, 600, 4e-2, seeds=3, unseen=True
     ),
 }
-JOBS["light_decay"] = replace(JOBS["ratings"], title="the recommender with a weight decay of 0.01", weight_decay=0.01)
-JOBS["long_memory"] = replace(JOBS["words"], title="the word vectors with a beta2 of 0.999", beta2=0.999, unseen=False)

@@ -8,7 +8,6 @@ from collections import Counter
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional
 
 Batch = tuple[Tensor, Tensor]
 USERS, ITEMS = 3000, 1500
@@ -64,67 +63,6 @@ def mlp() -> nn.Module:
     return nn.Sequential(*hidden, nn.Linear(128, 1), nn.Flatten(0))
 
 
-def with_noise(images: Tensor) -> tuple[Batch, Batch]:
-    """Images at half their size, mixed with the noise that is to be predicted. A fourth channel has its level."""
-    generator = torch.Generator().manual_seed(0)
-    small = functional.avg_pool2d(images, 2) / 2
-    noise = torch.randn(small.shape, generator=generator)
-    angle = torch.empty(len(small), 1, 1, 1).uniform_(0.1, 1.5, generator=generator)
-    mixed = angle.cos() * small + angle.sin() * noise
-    return _split(torch.cat([mixed, angle.expand_as(small[:, :1])], 1), noise, 500)
-
-
-class _Residual(nn.Sequential):
-    def forward(self, features: Tensor) -> Tensor:
-        return features + super().forward(features)
-
-
-def denoiser() -> nn.Module:
-    """Three residual blocks of convolutions."""
-    convolution = functools.partial(nn.Conv2d, kernel_size=3, padding="same")
-    blocks = [_Residual(nn.GroupNorm(4, 24), nn.SiLU(), convolution(24, 24, dilation=gap)) for gap in (1, 2, 1)]
-    return nn.Sequential(convolution(4, 24), *blocks, convolution(24, 3))
-
-
-@functools.cache
-def clicks() -> tuple[Batch, Batch]:
-    """Bags of 12 out of 5,000 features. The odds of a click depend on their sum and on an interaction."""
-    generator = torch.Generator().manual_seed(0)
-    bags = _long_tail(5000, 12 * 70_000, generator).view(-1, 12)
-    first, second, third = torch.randn(3, 5000, generator=generator)[:, bags].sum(2) / 12**0.5
-    clicked = torch.bernoulli((3 * first + 2 * second * third).sigmoid(), generator=generator)
-    return _split(bags, clicked.long(), 10_000)
-
-
-def clicker() -> nn.Module:
-    """A bag of embeddings with a classifier."""
-    return nn.Sequential(nn.EmbeddingBag(5000, 16), nn.Linear(16, 64), nn.ReLU(), nn.Linear(64, 2))
-
-
-@functools.cache
-def series() -> tuple[Batch, Batch]:
-    """Noisy sums of two waves with random frequencies: 16 values, and the 4 that follow."""
-    generator = torch.Generator().manual_seed(0)
-    frequency, phase = torch.rand(2, 16_000, 2, 1, generator=generator)
-    waves = (1.5 * frequency * torch.arange(20) + 2 * torch.pi * phase).sin().sum(1)
-    values = torch.normal(waves, 0.1, generator=generator)
-    return _split(values[:, :16, None], values[:, 16:], 2000)
-
-
-class Forecaster(nn.Module):
-    """A recurrent network."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.recurrent = nn.GRU(1, 48, batch_first=True)
-        self.output = nn.Linear(48, 4)
-
-    def forward(self, past: Tensor) -> Tensor:
-        _, state = self.recurrent(past)
-        return self.output(state[0])
-
-
-@functools.cache
 def graphs() -> tuple[Batch, Batch]:
     """Random graphs of 12 nodes. A node's row has its edges and 4 features; its target depends on nodes up to two hops away."""
     generator = torch.Generator().manual_seed(0)
@@ -151,34 +89,6 @@ class GraphNetwork(nn.Module):
         for update in self.updates:
             nodes = nodes + update(torch.cat([nodes, edges @ nodes / 3], 2))
         return self.last(nodes)
-
-
-def with_discs(images: Tensor) -> tuple[Batch, Batch]:
-    """Images at half their size, each with a disc of another image pasted in. The target marks the pixels of the disc."""
-    generator = torch.Generator().manual_seed(0)
-    small = functional.avg_pool2d(images, 2)
-    row, column, radius = torch.rand(3, len(small), 1, 1, generator=generator)
-    pixels = torch.linspace(0, 1, 16)
-    inside = torch.hypot(pixels[:, None] - row, pixels - column) < 0.2 + 0.2 * radius
-    return _split(torch.where(inside[:, None], small.roll(1, 0), small), inside.long(), 1000)
-
-
-class UNet(nn.Module):
-    """A U-Net with two resolutions."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.fine = self._block(3, 12)
-        self.coarse = nn.Sequential(self._block(12, 24, stride=2), self._block(24, 24), nn.Upsample(scale_factor=2))
-        self.joined = nn.Sequential(self._block(36, 12), nn.Conv2d(12, 2, 1))
-
-    @staticmethod
-    def _block(before: int, after: int, stride: int = 1) -> nn.Module:
-        return nn.Sequential(nn.Conv2d(before, after, 3, stride, 1), nn.GroupNorm(4, after), nn.ReLU())
-
-    def forward(self, images: Tensor) -> Tensor:
-        fine = self.fine(images)
-        return self.joined(torch.cat([fine, self.coarse(fine)], 1)).movedim(1, -1)
 
 
 def contexts(text: str) -> tuple[Batch, Batch]:

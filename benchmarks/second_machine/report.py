@@ -11,9 +11,8 @@ from benchmarks.second_machine.jobs import JOBS
 from benchmarks.tables import RESULTS, Table, stored
 from lightning_dopt.sync.ladder import Rung
 
-ROWS = ["small_gpt", "resnet", "sgd", "non_iid", "muon", "llama", "small_gpt:4", "small_gpt:8"]
-ROWS += ["ratings", "light_decay", "regression", "denoiser", "clicks", "forecast", "long_memory"]
-ROWS += ["long_gpt", "pythia", "lora", "vit", "corpora", "graphs", "segments", "words"]
+ROWS = ["small_gpt", "small_gpt:4", "small_gpt:8", "muon", "sgd", "non_iid", "ratings", "regression"]
+ROWS += ["vit", "graphs", "words"]
 COMMAND = "python -m benchmarks.second_machine"
 PLAIN = "slow_link with Nesterov"
 """The baseline for the default rule: the same plan with an outer optimizer of two constants."""
@@ -54,6 +53,13 @@ def seeds(job: str, ranks: int) -> range:
     return range(JOBS[job].seeds if ranks == 2 else 1)
 
 
+def best_rate(job: str, ranks: int) -> float:
+    """Return DDP's best learning rate, from the file."""
+    results = stored("second_machine")
+    runs = [run for run in results if run.startswith(f"{job}, ddp, {ranks}, ") and run.endswith(", 0")]
+    return float(min(runs, key=lambda run: results[run]["loss"] or math.inf).split(", ")[3])
+
+
 def row_of(job: str, ranks: int) -> Row:
     """Return the mean losses of a job, from the file."""
     results = json.loads((RESULTS / "second_machine.json").read_text())
@@ -68,7 +74,8 @@ def row_of(job: str, ranks: int) -> Row:
         return found
 
     alone, ddp, ours = losses("ddp", 1), losses("ddp", ranks), losses("slow_link", ranks)
-    alone_rate, rate = (min(runs, key=lambda rate: runs[rate][0]) for runs in (alone, ddp))
+    alone_rate = best_rate(job, 1)
+    rate = best_rate(job, ranks)
     single = losses("slow_link", 1).get(alone_rate) if ranks == 2 else None
     plain = losses(PLAIN, ranks).get(rate)
     return Row(
@@ -85,10 +92,9 @@ def row_of(job: str, ranks: int) -> Row:
 
 def _jobs(unseen: bool) -> Table:
     rows: list[list[object]] = []
-    measured = {run.partition(",")[0] for run in stored("second_machine") if "slow_link" in run}
     for name in ROWS:
         job, _, count = name.partition(":")
-        if JOBS[job].unseen != unseen or job not in measured:
+        if JOBS[job].unseen != unseen:
             continue
         ranks = int(count or 2)
         row = row_of(job, ranks)

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from statistics import fmean
 
 import pytest
 
 from benchmarks import tables
-from benchmarks.same_loss import cells, pauses, real, report
-from benchmarks.same_loss.clock import PAUSE, Place, computing_times, step_time
+from benchmarks.same_loss import cells, report
+from benchmarks.same_loss.clock import Place, step_time
 from benchmarks.same_loss.jobs import JOBS
 from benchmarks.same_loss.methods import DDP, powersgd
 from benchmarks.same_loss.runs import Setting, train
-from benchmarks.support import whole_runs
 from lightning_dopt import Plan, plans
 
 pytestmark = pytest.mark.slow
@@ -35,30 +33,13 @@ def test_a_sum_on_sixteen_machines_takes_four_round_trips_and_a_neighbor_one() -
     assert found == pytest.approx([1 + 4 * 3, 1 + 2 * 4 * 3, 3], rel=1e-4)
 
 
-def test_a_pause_holds_up_all_ranks_of_ddp_and_fewer_under_gossip() -> None:
-    ddp, gossip = (step_time(plan, SHAPES, Place(1e-6, pauses=0.01), machines=16) for plan in (DDP, GOSSIP))
-    assert ddp == pytest.approx(1 + PAUSE * (1 - 0.99**16), rel=0.02)
-    assert 1 + PAUSE * 0.01 < gossip < 0.9 * ddp
-
-
-def test_real_ranks_get_the_first_pauses_of_the_clock() -> None:
-    short, long = (computing_times(place, 1, 16) for place in (pauses.SHORT_RUN, pauses.LONG_RUN))
-    assert short == long[:256]
-    assert {passes for step in short for passes in step} == {1, 1 + PAUSE}
-
-
-def test_no_stored_step_of_real_ranks_is_shorter_than_the_pauses_of_its_slowest_rank() -> None:
-    slowest = max(map(fmean, zip(*computing_times(pauses.SHORT_RUN, 1, 16), strict=True)))
-    assert min(result["step"] for result in whole_runs.read(pauses.FILE).values()) >= slowest > 1
-
-
 def test_the_search_of_the_hook_leaves_its_first_ranks_and_tries_accumulation() -> None:
     def falling(job, setting):
         rank = int(setting.method.split()[-1]) if setting.method != "ddp" else 8
         return {"steps": [(8 / min(rank, 8)) ** 3 / setting.accumulated]}
 
     pytest.importorskip("transformers")
-    names = [each.option.setting.name for each in cells.tried("wide", Place(64), "powersgd", falling)]
+    names = [each.option.setting.name for each in cells.tried("llama", Place(64), "powersgd", falling)]
     assert names[0] == "powersgd 8, 3 passes"
     assert {"powersgd 4", "powersgd 16", "powersgd 16, 3 passes"} < set(names)
     assert "powersgd 4, 3 passes" not in names
@@ -77,5 +58,3 @@ def test_the_stored_tables_follow_from_the_stored_steps() -> None:
     pytest.importorskip("transformers")
     for name, table in report.all_tables().items():
         assert table == tables.table(f"same_loss_tables/{name}")
-    assert real.table() == tables.table("same_loss_real_table")
-    assert pauses.table() == tables.table("same_loss_pauses_table")

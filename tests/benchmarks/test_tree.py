@@ -12,6 +12,7 @@ BENCHMARKS = ROOT / "benchmarks"
 AT_THE_TOP = {
     "second_machine",
     "same_loss",
+    "fine_tuning",
     "hosted",
     "defaults",
     "gpu",

@@ -31,7 +31,11 @@ def test_a_change_of_the_code_is_noticed(monkeypatch):
 def test_the_command_covers_the_tables_that_name_the_default_and_a_loss():
     programs = {benchmark.command.split()[0] for benchmark in BENCHMARKS.values()}
     drawn = [found[0] for page in tables.pages() for found in tables.MARKED.finditer(page.read_text())]
-    of_default = [table for table in drawn if "`slow_link" in table and re.search("loss|against DDP", table)]
+    of_default = [
+        table
+        for table in drawn
+        if re.search('`"?(slow_link|fast_gossip)', table) and re.search("loss|against DDP", table)
+    ]
     assert of_default
     assert {re.search(r"python -m ([\w.]+)", table)[1] for table in of_default} <= programs
 
@@ -44,7 +48,7 @@ def test_only_the_changelog_names_the_earlier_rule():
 def test_the_command_keeps_baselines_and_continues_after_a_failure(tmp_path, monkeypatch):
     monkeypatch.setattr(tables, "RESULTS", tmp_path)
     monkeypatch.setattr(fingerprint, "take", lambda: {"lr": "0.5"})
-    monkeypatch.setattr(command, "BENCHMARKS", {"a": Benchmark("a"), "b": Benchmark("b", "runs", "slow_link")})
+    monkeypatch.setattr(command, "BENCHMARKS", {"a": Benchmark("a"), "b": Benchmark("b", "runs", ("slow_link",))})
     record = {"fingerprint": {"lr": "0.7"}, "benchmarks": dict.fromkeys("ab", command.MEASURED)}
     (tmp_path / "defaults.json").write_text(json.dumps(record))
     (tmp_path / "runs.json").write_text('{"ddp": 1, "slow_link": 2}')
@@ -59,7 +63,7 @@ def test_the_command_keeps_baselines_and_continues_after_a_failure(tmp_path, mon
 
     monkeypatch.setattr(command.subprocess, "call", call)
     with pytest.raises(SystemExit, match="b has failed"):
-        command.measure([], "data")
-    command.measure([], "data")
+        command.measure([])
+    command.measure([])
     assert calls[1:] == [("b", {"ddp": 1}), ("b", {"ddp": 1, "slow_link": 3})]
     assert tables.stored("defaults") == record | {"fingerprint": {"lr": "0.5"}}

@@ -14,7 +14,6 @@ from torch import nn
 import lightning_dopt as dopt
 from benchmarks.second_machine.jobs import Job
 from benchmarks.second_machine.runs import CLIP, model_of
-from lightning_dopt.engine.forecast.closed_form import settled
 from lightning_dopt.engine.inner import InnerOptimizers
 from lightning_dopt.engine.traits import ReplicaTraits
 from lightning_dopt.outer import roles_of
@@ -23,7 +22,6 @@ from lightning_dopt.sites.features.variates import SiteVariates
 from lightning_dopt.sites.layout import Layout
 from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.sites.site import Site
-from lightning_dopt.sync.ladder import Rung
 from lightning_dopt_command.store.stores import Store
 from tests.support.virtual_host import HostBucket, HostLink
 from tests.support.virtual_sites import Tensors
@@ -77,14 +75,6 @@ def _link(bucket: HostBucket, number: int) -> HostLink:
     return HostLink(bucket, ROUND_TRIP, MBIT * 1e6 / 8) if number else HostLink(bucket)
 
 
-def rung_of_fixed_ranks(job: Job) -> Rung:
-    """Return the rung that ``slow_link`` takes on two fixed ranks with the same steps and link."""
-    shapes = {name: p.shape for name, p in model_of(job, 0).named_parameters() if p.requires_grad}
-    rung = settled(dopt.plans.slow_link(), 2, shapes, dopt.Link(MBIT, 500 * ROUND_TRIP), STEP_SECONDS, 0.0)
-    assert rung is not None
-    return rung
-
-
 class Training:
     """The loop of one machine."""
 
@@ -121,7 +111,7 @@ class Training:
         features = [] if variates is None else [SiteVariates(variates)]
         site = Site(entry, layout, weights, self.job.steps, features=features)
         await site.join()
-        if self.job.sorted_by_target or self.job.in_order:
+        if self.job.sorted_by_target:
             site.member.data = f"part {self.number}"
         clock = asyncio.get_running_loop().time
         began = clock()
