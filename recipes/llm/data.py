@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, Dataset
 from lightning_dopt.data import rank_sampler
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import COMPRESSED, FileError, is_hidden, read_bytes, read_text, suffix
+from lightning_dopt.strategies.link import has_other_machines
 from lightning_dopt.tools import check_choice, check_float, check_int
 from lightning_dopt_command.system.files import in_order
 
@@ -47,18 +48,21 @@ def text_files(path: str | None, pattern: str | None) -> list[Path]:
     if not found:
         wanted = "matches" if pattern else f"ends in {', '.join(_PROSE)} or .py; name yours, such as pattern='*.c'"
         raise FileNotFoundError(f"TextFolder(pattern={pattern!r}): no file in {path!r} {wanted}")
-    if pattern is None:
-        _warn_of_held_out(path, [file.relative_to(root) for file in found if suffix(file) in _PROSE])
     return found
 
 
-def _warn_of_held_out(path: str, texts: list[Path]) -> None:
-    """The files are read all the same, since a resumed run must keep its text."""
+def _check_held_out(path: str, files: list[Path], is_new_run: bool) -> None:
+    """Refuse a folder with files for training and held-out ones. A resumed run must keep its text, so it only warns."""
+    texts = [file.relative_to(Path(path).expanduser()) for file in files if suffix(file) in _PROSE]
     splits = names_of_splits({name for file in texts for name in file.with_suffix("").parts})
     held = {name for name, split in splits.items() if split != "train"}
-    if named := [file.as_posix() for file in texts if held.intersection(file.with_suffix("").parts)]:
-        advice = "choose the files for training with pattern, such as '*train*' or 'train/*'"
-        warnings.warn(f"TextFolder(path={path!r}): also trains on {listed(named, 3)}; {advice}", stacklevel=4)
+    named = [file.as_posix() for file in texts if held.intersection(file.with_suffix("").parts)]
+    if not named:
+        return
+    advice = "choose the files for training with pattern, such as '*train*' or 'train/*'"
+    if is_new_run and "train" in splits.values():
+        raise RefusalError(f"TextFolder(path={path!r}): would also train on {listed(named, 3)}; {advice}")
+    warnings.warn(f"TextFolder(path={path!r}): also trains on {listed(named, 3)}; {advice}", stacklevel=2)
 
 
 def _matching(root: Path, pattern: str) -> list[Path]:
@@ -224,6 +228,11 @@ class TextFolder(LightningDataModule):
     def train_dataloader(self) -> DataLoader[Tensor]:
         """Shuffled windows of this worker's part (:func:`recipes._common.loading.memory_loader`)."""
         assert self._train is not None
+        trainer = self.trainer
+        if self.path is not None and self.pattern is None and len(self.files) > 1:
+            # A machine may join an earlier hosted run without a checkpoint.
+            is_new_run = trainer is None or not (trainer.ckpt_path or has_other_machines(trainer))
+            _check_held_out(self.path, self.files, is_new_run)
         sampler = rank_sampler(len(self._train), self.trainer, self.partition, seed=self.seed)
         return memory_loader(self._train, self.batch_size, self.num_workers, sampler)
 

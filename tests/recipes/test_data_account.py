@@ -7,9 +7,10 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from lightning.pytorch import Trainer
 
 from recipes.llm.classify import LabeledTexts
-from recipes.llm.data import text_files
+from recipes.llm.data import TextFolder
 from recipes.llm.finetune import TextData
 from tests.support.layouts import MODEL, advised, image, images, sizes, texts, write
 
@@ -249,12 +250,23 @@ def test_a_held_out_document_is_not_trained_on() -> None:
 
 
 @pytest.mark.parametrize("name", ["wiki.{}.txt", "{}/a.txt"])
-def test_the_reader_of_bytes_names_the_held_out_files_that_it_reads(name: str) -> None:
+def test_the_reader_of_bytes_trains_on_held_out_files_only_in_a_resumed_run(name: str) -> None:
     for split in ("train", "test"):
-        write(f"set/{name.format(split)}", split)
-    with pytest.warns(UserWarning, match=f"also trains on {name.format('test')}; .*pattern"):
-        assert len(text_files("set", None)) == 2
-    assert text_files("set", name.format("train")) == [Path("set", name.format("train"))]
+        write(f"set/{name.format(split)}", 99 * split)
+
+    def windows(pattern=None, trainer=None):
+        data = TextFolder("set", pattern, context=5)
+        data.trainer = trainer
+        data.setup("fit")
+        return {bytes(window.tolist()) for window in data.train_dataloader().dataset}
+
+    with pytest.raises(ValueError, match=f"train on {name.format('test')}; .*pattern"):
+        windows()
+    assert windows(name.format("train")) == {b"traint"}
+    resumed = Trainer(accelerator="cpu", logger=False)
+    resumed.ckpt_path = "last.ckpt"
+    with pytest.warns(UserWarning, match="also trains on"):
+        assert b"testte" in windows(trainer=resumed)
 
 
 def test_copies_of_held_out_images_are_not_trained_on() -> None:
