@@ -228,8 +228,12 @@ class Engine(EngineOutlook):
     def _check_result(self, group: int) -> Comm[None]:
         for index, gradient in enumerate(self.gradients[group]):
             # Corrections clip before they send, and their results are no gradients.
-            if gradient.norms and not gradient.runner.lanes[0].corrections:
-                self._spikes.look(f"{group}.{index}", gradient.names, gradient.norms, self.step + 1)
+            if not gradient.norms or gradient.runner.lanes[0].corrections:
+                continue
+            rate_of = gradient.runner.lanes[0].lr
+            lr = 1.0 if rate_of is None else max(map(rate_of, gradient.names))
+            if lr > 0.0:
+                self._spikes.look(f"{group}.{index}", gradient.names, gradient.norms, self.step + 1, lr)
         if self._rounds.drift.in_parameters:
             names = [field.name for runner in self.gradients[group] for field in runner.fields]
             yield from self._rounds.drift.parameters(names, self.step + 1)

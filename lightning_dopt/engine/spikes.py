@@ -40,30 +40,34 @@ class Spikes(Carried):
     def __init__(self, findings: Findings, forget: Callable[[Collection[str]], None]) -> None:
         self._findings = findings
         self._forget = forget
-        self._recent: dict[str, tuple[float, bool]] = {}
-        """For each sync, its peak and whether its last step was a spike."""
+        self._recent: dict[str, tuple[float, bool, float]] = {}
+        """For each sync, its peak, whether its last step was a spike, and the learning rate of that step."""
 
-    def look(self, sync: str, names: Collection[str], norms: Sequence[Tensor], step: int) -> None:
-        """Judge the mean gradient of a step, given the norms of its buckets."""
+    def look(self, sync: str, names: Collection[str], norms: Sequence[Tensor], step: int, lr: float = 1.0) -> None:
+        """Judge the mean gradient of a step, given the norms of its buckets.
+
+        ``lr`` is the learning rate if the memory contains it. The result then rightly grows by the factor by which it falls.
+        """
         stacked = torch.stack([norm.to(norms[0].device, torch.float32) for norm in norms])
-        self._findings.note(stacked, partial(self._judge, sync, names), step + 1)
+        self._findings.note(stacked, partial(self._judge, sync, names, lr), step + 1)
 
-    def _judge(self, sync: str, names: Collection[str], norms: list[float]) -> None:
+    def _judge(self, sync: str, names: Collection[str], lr: float, norms: list[float]) -> None:
         norm = math.hypot(*norms)
-        peak, follows_spike = self._recent.get(sync, (0.0, False))
+        peak, follows_spike, last_lr = self._recent.get(sync, (0.0, False, lr))
+        peak *= max(1.0, last_lr / lr)
         is_spike = not math.isfinite(norm) or norm > SPIKE * peak > 0.0
         if not is_spike:
             peak = max(_DECAY * peak, norm)
         elif follows_spike or norm < _OUTLIER * peak:
             peak *= _GROWTH
-        self._recent[sync] = (peak, is_spike)
+        self._recent[sync] = (peak, is_spike, lr)
         if is_spike:
             self._forget(names)
 
     @override
-    def state_dict(self) -> dict[str, tuple[float, bool]] | None:
+    def state_dict(self) -> dict[str, tuple[float, bool, float]] | None:
         return dict(self._recent) or None
 
     @override
-    def load_state_dict(self, state: dict[str, tuple[float, bool]]) -> None:
+    def load_state_dict(self, state: dict[str, tuple[float, bool, float]]) -> None:
         self._recent = dict(state)

@@ -108,3 +108,11 @@ def test_a_new_level_and_a_regular_penalty_become_ordinary_but_outliers_do_not()
     assert found([1.0] + [1e3] * 20) == [1, 2, 3, 4, 5]
     assert found(([1.0] * 15 + [30.0]) * 10) == [15]
     assert len(found(([1.0] * 15 + [1e4]) * 20)) == 20
+
+
+def test_a_falling_learning_rate_within_the_memory_is_no_spike():
+    steps = []
+    watch = spikes.Spikes(Findings(), lambda _: steps.append(step))
+    for step, (norm, lr) in enumerate([(1.0, 1.0), (90.0, 0.01), (1.0, 1.0), (1e4, 1.0)]):
+        watch.look("sync", (), [torch.tensor(norm)], step, lr)
+    assert steps == [3]
