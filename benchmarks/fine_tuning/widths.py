@@ -55,7 +55,9 @@ def table() -> tables.Table:
             means.append(fmean(losses))
         rows.append([width, *cells, f"{means[1] / means[0] - 1:+.1%}"])
     spread = "the figures of both seeds, with the learning rate in brackets"
-    return tables.Table(["width", *METHODS, "against DDP"], rows, f"python -m {__spec__.name}", SIMULATED, spread)
+    return tables.Table(
+        ["width", *METHODS, "against DDP"], rows, "python -m benchmarks.fine_tuning.widths", SIMULATED, spread
+    )
 
 
 def main() -> None:
