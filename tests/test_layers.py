@@ -15,7 +15,7 @@ import pytest
 import lightning_dopt
 from lightning_dopt._earlier import table
 from lightning_dopt.comm import hosting, plain
-from tests.support.lines import lines_of_code
+from tests.support.code_lines import lines_of_code
 
 PACKAGE = Path(lightning_dopt.__file__).parent
 FOLDERS = """
@@ -49,14 +49,14 @@ EXTENSIONS = {
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
 CEILINGS = {
-    "core": 43_940,
-    "hosted runs": 16_688,
-    "tools": 14_064,
-    "split models": 10_799,
-    "command": 9_958,
-    "other research": 8_433,
-    "other loops": 2_909,
-    "lists of names": 699,
+    "core": 44_300,
+    "hosted runs": 16_585,
+    "tools": 14_000,
+    "split models": 10_735,
+    "command": 9_925,
+    "other research": 8_385,
+    "other loops": 2_875,
+    "lists of names": 685,
 }
 """The most lines of code in each part; docstrings and comments are free. To raise one, lower another."""
 ALL_LINES = 107_490

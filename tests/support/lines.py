@@ -1,21 +1,35 @@
-"""Count lines of code. ``python -m tests.support.lines PATH...`` prints the sum for files and folders."""
+"""A model with one weight, which shows the data that it was trained on."""
 
-import ast
-import sys
-from pathlib import Path
-
-
-def lines_of_code(source):
-    """Count the lines that are not empty, no comment and no part of a docstring, so that explaining is free."""
-    docstrings = set()
-    for node in ast.walk(ast.parse(source)):
-        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
-            docstrings.update(range(node.lineno, node.end_lineno + 1))
-    lines = [line.strip() for number, line in enumerate(source.split("\n"), 1) if number not in docstrings]
-    return sum(1 for line in lines if line and not line.startswith("#"))
+import torch
+from lightning.pytorch import LightningModule
+from torch.utils.data import DataLoader, TensorDataset
 
 
-if __name__ == "__main__":
-    paths = [Path(argument) for argument in sys.argv[1:]]
-    files = [file for path in paths for file in ([path] if path.is_file() else path.rglob("*.py"))]
-    print(sum(lines_of_code(file.read_text("utf-8")) for file in files))
+class Line(LightningModule):
+    def __init__(self, lr=0.1, optimizer="SGD", config=None):
+        super().__init__()
+        self.save_hyperparameters()
+        self.layer = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.zeros_(self.layer.weight)
+
+    @property
+    def slope(self):
+        return self.layer.weight.item()
+
+    def forward(self, x):
+        return self.layer(x)
+
+    def training_step(self, batch, index):
+        return (self(batch[0]) - batch[1]).square().mean()
+
+    def validation_step(self, batch, index):
+        self.log("val_loss", self.training_step(batch, index), sync_dist=True)
+
+    def configure_optimizers(self):
+        return getattr(torch.optim, self.hparams.optimizer)(self.parameters(), self.hparams.lr)
+
+
+def points(slope, scale=1.0):
+    """Return eight batches of points on a line."""
+    x = scale * torch.linspace(0.9, 1.1, 32).unsqueeze(1)
+    return DataLoader(TensorDataset(x, slope * x), batch_size=4, shuffle=True)
