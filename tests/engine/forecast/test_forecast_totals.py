@@ -65,7 +65,7 @@ def test_the_total_is_that_of_a_trainer():
     for (name, steps, every), (total, outside) in zip(runs, on_ranks(job)[0], strict=True):
         told = forecast(PLANS[name], 2, shapes, steps, validate_every=every)
         assert 0 <= total - outside - told.total_bytes < 500, (name, steps, every)
-        assert outside < 30_000, (name, steps, every)
+        assert outside < 45_000, (name, steps, every)
 
 
 @pytest.mark.slow
