@@ -14,6 +14,7 @@ from lightning_dopt import plans
 from lightning_dopt.sites.layout import check_plan
 from lightning_dopt.sync.ladder import RUNGS, IntervalTimes, Ladder, Rung
 from lightning_dopt_command.store.client import now
+from tests.support.fitted_links import plain_signs as plain_signs  # these sites know no optimizer, so none rotates
 from tests.support.site_rounds import anchors_at, simulated
 from tests.support.virtual_host import counted_samples, have_one_model, hosted_run, rungs_of, train_at_host
 from tests.support.virtual_sites import Run, content
