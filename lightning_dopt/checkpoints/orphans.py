@@ -12,7 +12,8 @@ from __future__ import annotations
 import os
 import re
 import zipfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from fsspec.compression import compr
@@ -65,14 +66,16 @@ class Orphans:
                 self._count += 1
                 self._saves[tag] = _Save(path, is_searchable, self._count)
 
-    def give_up(self, path: str, unseen: bool = False) -> None:
-        """Note that this run replaces or removes the main file at a path. Call it while the file is still there.
+    @contextmanager
+    def giving_up(self, path: str, unseen: bool = False) -> Iterator[None]:
+        """Note that this run replaces or removes the main file at a path in this block. After an error its saves stay.
 
         Args:
             path: Path of the main file.
             unseen: Whether all saves at this path are meant, whichever of them the file names.
         """
         named = self._named_by(path) if whole_files.is_local(path) else set()
+        yield
         for tag, save in self._saves.items():
             if save.path != path:
                 save.is_given_up |= tag in named

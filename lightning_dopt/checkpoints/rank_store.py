@@ -226,12 +226,11 @@ class RankStore(RankReader):
 
         def write_and_judge() -> _Removals:
             # If the run has failed, ranks could not agree on this save, so the files of the one before stay.
-            judges = ranks.global_rank == 0 and not ranks.interrupted
-            if judges:
-                self._orphans.give_up(save.path)
-            write_main()
-            if not judges:
+            if ranks.global_rank > 0 or ranks.interrupted:
+                write_main()
                 return []
+            with self._orphans.giving_up(save.path):
+                write_main()
             self._orphans.add(save.path, [save.tag], self._is_searchable(save.path))
             # A main file that is still being written has replaced nothing yet.
             return [] if whole_files.in_background(ranks.checkpoint_io) else self._take_orphans()
@@ -321,8 +320,8 @@ class RankStore(RankReader):
         is_searchable = self._is_searchable(here)
         has_vanished = is_searchable and not now and not whole_files.exists(here)
         self._orphans.add(here, replica_files.saves(here), is_searchable)
-        self._orphans.give_up(here, unseen=now)
-        remove_main()
+        with self._orphans.giving_up(here, unseen=now):
+            remove_main()
         removed = self._take_orphans(here)
         # Shards on other disks may belong to a folder that was renamed on this one.
         if not has_vanished:
