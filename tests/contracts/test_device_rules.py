@@ -239,13 +239,15 @@ def late_for_a_round(place):
             (place.folder / "raised").touch()
 
     def sleep(trainer, module):
+        if trainer.global_step == 1:
+            return  # ranks compare what they have logged after the first batch, and that is no round
         while place.rank == 1 and not (place.folder / "raised").exists():
             time.sleep(0.05)
         if place.rank == 1:
             raise InterruptedError
 
     with mock.patch.object(groups, "patience", return_value=0.2), pytest.raises((dopt.SyncError, InterruptedError)):
-        fit(place, dopt.DiLoCoStrategy(2, timeout=600), 4, sleep, callbacks=[Note()])
+        fit(place, dopt.DiLoCoStrategy(3, timeout=600), 4, sleep, callbacks=[Note()])
     return errors
 
 
