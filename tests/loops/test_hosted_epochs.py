@@ -3,12 +3,14 @@
 from collections import Counter
 from functools import partial
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
 import lightning_dopt as dopt
+from lightning_dopt.sites.features import untrained
 from lightning_dopt.sites.model import read_model
 from tests.support.hosted_scripts import findings, hosted
 from tests.support.hugging_face import QUIET, Regression, transformers
@@ -101,6 +103,18 @@ def with_best_model(machine, late):
     saved = load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors")
     torch.testing.assert_close(saved, trainer.model.state_dict(), rtol=0, atol=0)
     return SimpleNamespace(step=trainer.state.global_step, losses=losses, weights=saved)
+
+
+def with_a_late_keeper(machine):
+    with mock.patch.object(untrained.Untrained, "_head_start", return_value=0.0 if machine.number else 3.0):
+        return with_best_model(machine, late=70)
+
+
+def test_the_best_model_of_a_late_machine_does_not_replace_a_better_one(tmp_path):
+    host, late = hosted(with_a_late_keeper, tmp_path, late=70)
+    assert min(host.result.losses) < min(late.result.losses)
+    assert "best-of-run" not in host.said
+    torch.testing.assert_close(late.result.weights, host.result.weights, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("late", [0, 70])

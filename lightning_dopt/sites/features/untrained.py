@@ -34,6 +34,8 @@ SLOWER = 1.5
 """A site that is slower than the fastest by this factor is not the keeper: its moving averages miss the steps that it skips."""
 KEEPER_SECONDS = 15.0
 """The head start of the keeper for the last state, besides the time of its upload."""
+ABSENT_SHARE = 0.1
+"""A site that has skipped a larger share of the run's steps may have missed the evaluation with the best score."""
 CONSTANTS_SECONDS = 120.0
 """Time without a new part of the constants, after which a joining site stops waiting for them."""
 
@@ -295,13 +297,16 @@ class Untrained(SiteFeature):
             await self.agree_on(name, await self.changed())
             self._agreed_hash = await self.hash()
 
-    async def agree_on(self, name: str, own: Mapping[str, Tensor]) -> None:
-        """After the run's last round, give these tensors the values that all sites end with; see :mod:`..states`."""
+    async def agree_on(self, name: str, own: Mapping[str, Tensor], is_best: bool = False) -> None:
+        """After the run's last round, give these tensors the values that all sites end with; see :mod:`..states`.
+
+        If ``own`` is the best model that this site has seen, sites that have seen the whole run go first.
+        """
         site = self.site
         if not (self._is_shared and site.head.last and site.mode.is_online):
             return
         try:
-            agreed = await site.rounds.patience.at_the_end(self._agreed(name, own))
+            agreed = await site.rounds.patience.at_the_end(self._agreed(name, own, is_best))
         except SilentStoreError as error:
             error.task.cancel()
             site.client.warn("keeps its own moving averages and buffers, since the store is unreachable")
@@ -311,7 +316,7 @@ class Untrained(SiteFeature):
         if site.keeper.copy is not None and name == states.RESULT:
             await site.keeper.copy.save_state(site.head.reached, name, agreed or own)
 
-    async def _agreed(self, name: str, own: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    async def _agreed(self, name: str, own: Mapping[str, Tensor], is_best: bool) -> dict[str, Tensor]:
         """Return the state with a name that all sites end with; nothing if that is this site's ``own``.
 
         It is the keeper's, unless that does not come in time.
@@ -326,9 +331,17 @@ class Untrained(SiteFeature):
         async def look() -> bool | None:
             return await states.exists(client, head.step, name) or None
 
-        if not await polled(client, look, "the last weights of another machine", self._head_start(blob.size)):
+        wait = self._head_start(blob.size)
+        if is_best and member.options.closer is None and self.site.skipped > ABSENT_SHARE * head.step:
+            wait += self._wait_for_whole_runs(blob.size)
+        if not await polled(client, look, "the last weights of another machine", wait):
             await states.write(client, head.step, member.site, name, blob, alone=member.options.closer is not None)
         return await states.read(client, head.step, name, known=[blob.digest])
+
+    def _wait_for_whole_runs(self, nbytes: int) -> float:
+        """Return the seconds in which another site can wait for the keeper, and then upload its own state."""
+        uploads = [offer.upload for offer in self.site.head.on_time.values() if offer.upload]
+        return 2 * (KEEPER_SECONDS + (2 * nbytes / min(uploads) if uploads else 0.0))
 
     def _head_start(self, nbytes: int) -> float:
         keeper = keeper_of(self.site.head)

@@ -165,7 +165,7 @@ class WholeModel(Feature):
             elif self.rounds.site.shares_late_writes:
                 names = await self._leader.call(self.untrained.written_since_final)
             if names:
-                await self.at_site.agree_on(states.RESULT, await self._leader.read(names))
+                await self.at_site.agree_on(states.RESULT, await self._leader.read(names), is_best=all_have_written)
 
         self._run(agree)
 
