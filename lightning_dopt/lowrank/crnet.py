@@ -212,9 +212,12 @@ def _checkpointed(call: Callable[[Tensor], Tensor], hidden: Tensor, incoming: Ou
 
 def _place_of_hidden(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """The hidden state is the first argument, or the first tensor among keyword arguments."""
-    for place, value in enumerate(args[:1]) if args else kwargs.items():
-        if isinstance(value, Tensor):
-            return place
+    if not args:
+        for name, value in kwargs.items():
+            if isinstance(value, Tensor):
+                return name
+    elif isinstance(args[0], Tensor):
+        return 0
     raise RefusalError("CRNet: blocks must get a tensor, the hidden state, as their first argument")
 
 
