@@ -8,6 +8,7 @@ A tensor with a slot that is not aligned lies in a spare place of the buffer.
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TypeGuard
 
@@ -177,13 +178,28 @@ def pinned_parameters(module: nn.Module) -> set[str]:
     """Return the names of the trainable parameters that must stay in their memory.
 
     These are the weights of recurrent layers on an accelerator, which cuDNN keeps in a buffer of its own, and parameters that share
-    memory with a frozen parameter or a buffer.
+    memory with a frozen parameter, a buffer or another attribute. A CUDA graph replays with the addresses of its capture, and does
+    not tell them, so all weights on an accelerator stay if one exists.
     """
     parameters = dict(module.named_parameters())
     recurrent = {id(p) for layer in module.modules() if isinstance(layer, nn.RNNBase) for p in layer.parameters()}
-    names = overlapping(parameters | dict(module.named_buffers()))
-    names |= {name for name, p in parameters.items() if id(p) in recurrent and not p.is_cpu}
+    attributes = {
+        f"{prefix}/{name}": value
+        for prefix, layer in module.named_modules()
+        for name, value in vars(layer).items()
+        if isinstance(value, Tensor) and not isinstance(value, nn.Parameter)
+    }
+    names = overlapping(parameters | dict(module.named_buffers()) | attributes)
+    on_device = {name for name, p in parameters.items() if not p.is_cpu}
+    if on_device and _has_cuda_graph():
+        names |= on_device
+    names |= {name for name in on_device if id(parameters[name]) in recurrent}
     return {name for name in names if name in parameters and parameters[name].requires_grad}
+
+
+def _has_cuda_graph() -> bool:
+    # Unlike isinstance, this wakes no lazy object.
+    return any(issubclass(kind, torch.cuda.CUDAGraph) for kind in set(map(type, gc.get_objects())))
 
 
 def conform_states(optimizers: Iterable[Optimizer]) -> None:

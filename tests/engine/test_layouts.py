@@ -60,6 +60,14 @@ def test_overlaps_are_found():
     assert pinned_parameters(module) == {"0.weight", "2.weight_ih_l0", "2.weight_hh_l0"}
 
 
+def test_a_cuda_graph_keeps_the_weights_of_its_device_in_place(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "CUDAGraph", type("CUDAGraph", (), {}))
+    module = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2, device="meta"))
+    assert pinned_parameters(module) == set()
+    _graph = torch.cuda.CUDAGraph()
+    assert pinned_parameters(module) == {"1.weight", "1.bias"}
+
+
 def test_a_transposed_tie_is_kept_and_the_synchronized_tensor_counts():
     a = nn.Parameter(drawn((2, 3), 0))
     b = nn.Parameter(a.data.T)
@@ -110,6 +118,30 @@ class Laid(Regressor):
     def loss(self, batch):
         self.check()
         return super().loss(batch)
+
+
+class Captured(Regressor):
+    """Reads a weight at the address that it had before the fit, as a CUDA graph would."""
+
+    def configure_optimizers(self):
+        self.captured = next(self.parameters()).detach()
+        self.first = self.captured.clone()
+        return super().configure_optimizers()
+
+    def loss(self, batch):
+        assert self.captured.equal(next(self.parameters()))
+        return super().loss(batch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["slow_link", "adaptive_ddp", "fast_gossip"])
+def test_a_captured_weight_follows_training(name):
+    def job(_):
+        module = Captured()
+        trainer(name, max_epochs=3).fit(module, regression(32))
+        return not module.captured.equal(module.first)
+
+    assert on_ranks(job, 2) == [True, True]
 
 
 def trained(strategy, module, path=None, **options):
