@@ -1,4 +1,4 @@
-"""Choose the network interface of gloo on a machine whose host name stands for a loopback address.
+"""Choose the network interface of gloo: that of NCCL, or another if the host name stands for a loopback address.
 
 Gloo tells other ranks the address of the host name. On Debian and Ubuntu that is 127.0.1.1, which no other machine reaches.
 """
@@ -38,18 +38,33 @@ def is_loopback(address: str) -> bool:
 def choose(target: str | None) -> None:
     """Let gloo use the interface that leads to an address, unless the user has named one or the host name will do.
 
+    If the user has named interfaces only for NCCL, gloo takes one of these.
+
     Args:
         target: An address of the first machine; ``None`` takes the default route.
     """
     named = os.environ.get(VARIABLE)
     if sys.platform != "linux" or (named and named != os.environ.get(_CHOSEN)):
         return
-    if resolve(socket.gethostname()) is not None:
+    of_nccl = _of_nccl()
+    if not of_nccl and resolve(socket.gethostname()) is not None:
         return
-    name = _interface_to(target) if target is not None else None
-    name = name or next(iter(interfaces.by_widest_route()), None)
+    names = [_interface_to(target) if target is not None else None, *interfaces.by_widest_route(), *of_nccl]
+    name = next((each for each in names if each and (each in of_nccl or not of_nccl)), None)
     if name is not None:
         os.environ[VARIABLE] = os.environ[_CHOSEN] = name
+
+
+def _of_nccl() -> list[str]:
+    """Return the interfaces that ``NCCL_SOCKET_IFNAME`` names. It lists prefixes, or names after ``=``; ``^`` excludes."""
+    text = os.environ.get("NCCL_SOCKET_IFNAME", "")
+    listed = tuple(entry.partition(":")[0] for entry in text.lstrip("^=").split(",") if entry)
+    if not listed:
+        return []
+    is_exact = text.removeprefix("^").startswith("=")
+    usable = [name for name in interfaces.running() if _address_of(name) is not None]
+    matching = [name for name in usable if (name in listed if is_exact else name.startswith(listed))]
+    return [name for name in usable if name not in matching] if text.startswith("^") else matching
 
 
 def choose_from_environment() -> None:

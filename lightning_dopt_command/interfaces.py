@@ -23,11 +23,16 @@ def addresses(family: socket.AddressFamily) -> dict[str, list[str]]:
     return found
 
 
+def running() -> list[str]:
+    """Return the interfaces that are up, without loopback."""
+    return [name for name, state in psutil.net_if_stats().items() if state.isup and "loopback" not in state.flags]
+
+
 def by_widest_route() -> list[str]:
     """Return the interfaces with an IPv4 route, that of the default route first. Outside Linux, all that are up."""
     try:
         rows = [line.split() for line in _ROUTES.read_text(encoding="utf-8").splitlines()[1:]]
     except OSError:
-        return [name for name, state in psutil.net_if_stats().items() if state.isup and "loopback" not in state.flags]
+        return running()
     rows.sort(key=lambda row: (int(row[_MASK], 16).bit_count(), int(row[_METRIC])))
     return [row[0] for row in rows if row[0] != "lo"]

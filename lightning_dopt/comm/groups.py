@@ -14,10 +14,12 @@ import torch
 import torch.distributed as dist
 
 from lightning_dopt.comm import single
+from lightning_dopt_command.system import limits
 
 _MARGIN = 30.0
 """Seconds before the timeout at which a rank gives up on a device: at the timeout NCCL ends the process."""
 _UNUSED_TAG = 2**30
+_OTHER_FILES, _FILES_PER_RANK = 1024, 8
 _TAKES_DEVICE = "device_id" in inspect.signature(dist.new_group).parameters
 _ours: WeakSet[dist.ProcessGroup] = WeakSet()
 
@@ -80,10 +82,16 @@ def binding(backend: str | None) -> dict[str, Any]:
     return {"device_id": None}
 
 
+def allow_sockets(size: int) -> None:
+    """Raise the limit of open files for so many ranks. Each group of gloo has a socket for each rank, and so has the store."""
+    limits.allow_open_files(_OTHER_FILES + _FILES_PER_RANK * size)
+
+
 def new_group(ranks: list[int] | None, timeout: timedelta, backend: str | None) -> Any:
     """Create a process group, as ``torch.distributed.new_group`` does. Collective over all processes."""
     if single.is_active():
         backend = None
+    allow_sockets(dist.get_world_size())
     with unsplit(backend):
         group = dist.new_group(ranks, timeout=timeout, backend=backend, **binding(backend))
     if isinstance(group, dist.ProcessGroup):  # a rank outside the group gets a placeholder

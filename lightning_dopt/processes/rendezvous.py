@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch.distributed.rendezvous import rendezvous
 
 from lightning_dopt._utils.checks import check_duration
-from lightning_dopt.comm import SyncError
+from lightning_dopt.comm import SyncError, groups
 from lightning_dopt.comm.hosting import LAUNCHER_FOLDER
 from lightning_dopt.comm.point_to_point import first_line
 from lightning_dopt.comm.reminder import waiting_for
@@ -102,6 +102,7 @@ def connecting(place: Place | None, timeout: timedelta, needs_gloo: bool) -> Ite
     if place is None:
         yield
         return
+    groups.allow_sockets(place.size)
     began = time.monotonic()
     blocked = ""
     # Only the ports between rank 0 and each other rank are tried, so a route among the others may still be missing.
@@ -127,8 +128,14 @@ def connecting(place: Place | None, timeout: timedelta, needs_gloo: bool) -> Ite
         advice = blocked or f"start all processes with the same address, port and numbers of nodes and devices{routes}"
         raise SyncError(
             f"rank {place.rank} of {place.size} could not connect to the others at {place} within {seconds:.0f} s: "
-            f"{advice} ({first_line(error)})"
+            f"{advice}{_way_back(needs_gloo and not place.one_machine)} ({first_line(error)})"
         ) from error
+
+
+def _way_back(crosses_by_gloo: bool) -> str:
+    if crosses_by_gloo and torch.cuda.is_available():
+        return '. These ranks use gloo; if DDP works between their GPUs, give the strategy process_group_backend="nccl"'
+    return ""
 
 
 @contextmanager
@@ -242,7 +249,7 @@ class _NetworkCheck:
         cause = f"all ranks reach {self.place}, but {cause}. {_REMEDY}"
         if both and needs_gloo:
             self._leave()
-            raise SyncError(cause)
+            raise SyncError(cause + _way_back(needs_gloo))
         return cause
 
     def _failed_connections(self) -> list[tuple[int, int]]:

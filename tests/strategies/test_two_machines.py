@@ -23,7 +23,7 @@ from lightning_dopt.comm import groups, reminder
 from lightning_dopt.comm.point_to_point import no_answer
 from lightning_dopt.processes import contact, rendezvous, speeds
 from lightning_dopt.processes.acknowledge import Acknowledgment
-from lightning_dopt_command import gloo_interface
+from lightning_dopt_command import gloo_interface, interfaces
 from tests.support.broken import Processes, Troubled, hang, say
 from tests.support.clock import until
 from tests.support.machines import DEVICE, machines
@@ -98,6 +98,49 @@ def test_the_interface_of_the_user_stays(monkeypatch):
     monkeypatch.setenv(gloo_interface.VARIABLE, "mine0")
     gloo_interface.choose(None)
     assert os.environ[gloo_interface.VARIABLE] == "mine0"
+
+
+@pytest.mark.parametrize(
+    ("named", "expected"),
+    [
+        ("ib", "ib10"),
+        ("=ib1", "ib1"),
+        ("ib,eth", "eth0"),
+        ("^docker,lo", "eth0"),
+        ("^=eth0,docker0,ib10", "ib1"),
+        ("=ib", None),
+        ("lo", None),
+        ("", None),
+    ],
+)
+def test_gloo_takes_an_interface_that_is_named_for_nccl(monkeypatch, named, expected):
+    own = {"docker0": ["172.17.0.1"], "eth0": ["10.0.0.2"], "ib10": ["10.2.0.2"], "ib1": ["10.1.0.2"]}
+    monkeypatch.setattr(os, "environ", {"NCCL_SOCKET_IFNAME": named})
+    monkeypatch.setattr(interfaces, "addresses", lambda _: own | {"lo": ["127.0.0.1"]})
+    monkeypatch.setattr(interfaces, "running", lambda: ["ib_without_address", *own])
+    monkeypatch.setattr(interfaces, "by_widest_route", lambda: ["eth0", "docker0"])
+    monkeypatch.setattr(gloo_interface, "resolve", lambda _: "10.0.0.2")
+    gloo_interface.choose(None)
+    assert os.environ.get(gloo_interface.VARIABLE) == expected
+
+
+def test_512_ranks_may_open_the_sockets_of_three_groups(monkeypatch):
+    resource = pytest.importorskip("resource")
+    limit = [1024, 2**19]
+    monkeypatch.setattr(resource, "getrlimit", lambda _: tuple(limit))
+    monkeypatch.setattr(resource, "setrlimit", lambda _, new: limit.__setitem__(slice(None), new))
+    with rendezvous.connecting(rendezvous.Place(1, 512, "127.0.0.1", 1, True), timedelta(1), needs_gloo=True):
+        assert limit[0] > 1024 + 3 * 512
+
+
+@pytest.mark.parametrize(("has_gpus", "needs_gloo"), [(True, True), (True, False), (False, True)])
+def test_a_failed_start_over_gloo_names_the_way_back_to_nccl(monkeypatch, has_gpus, needs_gloo):
+    monkeypatch.setattr(rendezvous, "_NetworkCheck", lambda *_: mock.Mock(try_ports=lambda _: ""))
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: has_gpus)
+    place = rendezvous.Place(1, 2, "127.0.0.1", 1, False)
+    with pytest.raises(dopt.SyncError) as caught, rendezvous.connecting(place, timedelta(1), needs_gloo):
+        raise dist.DistNetworkError("Connection reset by peer")
+    assert ('process_group_backend="nccl"' in str(caught.value)) == (has_gpus and needs_gloo)
 
 
 @pytest.mark.slow
