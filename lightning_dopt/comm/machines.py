@@ -1,7 +1,7 @@
 """A world in which each machine is one rank.
 
 All ranks of a machine hold one replica, so they form the same messages. The first of them sends these over the link, and passes on
-what it receives. A message is never put together from the bytes of several ranks, which may differ on unlike GPUs.
+what it receives. Their bytes may differ on unlike GPUs, so it also passes on those of its own that enter a mean.
 """
 
 from __future__ import annotations
@@ -86,11 +86,16 @@ class _PassedOn(Pending):
         self._broadcast: Pending | None = None
 
     @override
+    def unite(self, own: Tensor) -> None:
+        self._parts.append(own)
+
+    @override
     def pass_on(self) -> None:
         if self._result is not None:
             return
         result = self._result = self._receive()
-        parts = self._parts = [result] if isinstance(result, Tensor) else [result[j] for j in sorted(result)]
+        parts = self._parts
+        parts += [result] if isinstance(result, Tensor) else [result[j] for j in sorted(result)]
         if parts:
             # One broadcast, however many machines have sent something.
             joined = parts[0] if len(parts) == 1 else torch.cat(parts)

@@ -33,6 +33,9 @@ class Pending(ABC):
     def pass_on(self) -> None:  # noqa: B027
         """If a result takes two transfers, wait for the first and start the second. Simulated ranks all do so before any waits."""
 
+    def unite(self, own: Tensor) -> None:  # noqa: B027
+        """If several devices act as this rank, let the wait replace ``own`` by the bytes of the one that sends."""
+
     @abstractmethod
     def wait(self) -> Any:
         """Wait for the result and return it.

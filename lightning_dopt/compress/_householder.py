@@ -15,14 +15,17 @@ _MATRICES_PER_COLUMN = 6
 
 
 def orthonormal_each(batches: Sequence[Tensor]) -> list[Tensor]:
-    """Return the ``Q`` of a QR decomposition for batches of tall matrices, which may differ in their rows."""
+    """Return the ``Q`` of a QR decomposition for batches of tall matrices, which may differ in their rows.
+
+    The diagonal of ``R`` is not negative. Torch leaves these signs to the device, and ranks with other signs would cancel in a sum.
+    """
     columns = batches[0].shape[2]
     counts = [len(batch) for batch in batches]
     rows = max(batch.shape[1] for batch in batches)
     fits = sum(counts) * rows * columns <= at_once(batches[0].device)
     pays = sum(counts) > _MATRICES_PER_COLUMN * columns
     if not (fits and pays and all(batch.shape[2] == columns for batch in batches)):
-        return [torch.linalg.qr(batch).Q for batch in batches]
+        return [_with_signs(*torch.linalg.qr(batch)) for batch in batches]
     # Rows of zeros change no reflection. In float64, no square of a float32 overflows or vanishes.
     padded = batches[0].new_zeros(sum(counts), rows, columns, dtype=torch.float64)
     for part, batch in zip(torch.split(padded, counts), batches, strict=True):
@@ -31,8 +34,13 @@ def orthonormal_each(batches: Sequence[Tensor]) -> list[Tensor]:
     return [part[:, : batch.shape[1]] for part, batch in zip(torch.split(q, counts), batches, strict=True)]
 
 
+def _with_signs(q: Tensor, r: Tensor) -> Tensor:
+    """Negate the columns of ``q`` for which the diagonal of ``r`` is negative."""
+    return torch.where(r.diagonal(dim1=1, dim2=2)[:, None] < 0, -q, q)
+
+
 def _reflected(matrices: Tensor) -> Tensor:
-    """Return ``Q`` by Householder reflections, with the signs of LAPACK. It overwrites the matrices."""
+    """Return ``Q`` by Householder reflections. It overwrites the matrices."""
     columns = matrices.shape[2]
     for k in range(columns):
         normal = matrices[:, k:, k : k + 1]
@@ -46,7 +54,8 @@ def _reflected(matrices: Tensor) -> Tensor:
     q.diagonal(dim1=1, dim2=2).fill_(1.0)
     for k in reversed(range(columns)):
         _reflect(q[:, k:], matrices[:, k:, k : k + 1])
-    return q
+    # A reflection takes its column to the side opposite to the first element of its normal.
+    return _with_signs(q, -matrices[:, :columns])
 
 
 def _length(vectors: Tensor) -> Tensor:

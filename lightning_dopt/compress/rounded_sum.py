@@ -19,7 +19,8 @@ BLOCK = 64
 _HALF = BLOCK // 2
 ROW_BYTES = _HALF + torch.bfloat16.itemsize
 _LEVELS = 7
-Swap = Callable[[Mapping[int, Tensor], Mapping[int, int]], Generator[Any, Any, dict[int, Tensor]]]
+Swap = Callable[[Mapping[int, Tensor], Mapping[int, int], Tensor], Generator[Any, Any, dict[int, Tensor]]]
+"""Sends and receives bytes. It may replace the last argument by the bytes that another device has sent in this one's place."""
 
 
 def blocks_of(count: int) -> int:
@@ -70,29 +71,31 @@ def rounded_sum(vector: Tensor, size: int, rank: int, swap: Swap) -> Generator[A
 
     def from_all(chunks: Tensor) -> Generator[Any, Any, Tensor]:
         outgoing = chunks.view(-1, nbytes).expand(size, nbytes)
-        received = yield from swap({j: outgoing[j] for j in others}, dict.fromkeys(others, nbytes))
+        received = yield from swap({j: outgoing[j] for j in others}, dict.fromkeys(others, nbytes), chunks)
         return _decode(torch.cat([outgoing[j] if j == rank else received[j] for j in range(size)])).view(size, -1)
 
     length = nbytes // ROW_BYTES * BLOCK
-    own = pad(vector, (0, -len(vector) % (length * size if hops(size) == 2 else length)))
-    total = (yield from from_all(_round(own))).sum(0)
+    payload = _encode(pad(vector, (0, -len(vector) % (length * size if hops(size) == 2 else length))))
+    rows = yield from from_all(payload)
+    total = rows.sum(0)
     if hops(size) == 2:
-        exact = total.clone()
-        payload = _round(total)
-        own.view(size, length)[rank] += total - exact
-        total = (yield from from_all(payload)).flatten()
+        own = _decode(payload).flatten()
+        sums = yield from from_all(_encode(total))
+        own.view(size, length)[rank] += sums[rank] - total
+        total = sums.flatten()
+    else:
+        own = rows[rank]
     vector.copy_(own[: len(vector)])
     return total[: len(vector)].to(vector.dtype)
 
 
-def _round(vector: Tensor) -> Tensor:
-    """Round whole blocks in place, and return their bytes."""
+def _encode(vector: Tensor) -> Tensor:
+    """Return the bytes of whole blocks."""
     blocks = vector.view(-1, BLOCK)
     steps = blocks.abs().amax(1, keepdim=True).div_(_LEVELS).clamp_(min=SMALLEST_STEP).bfloat16()
-    codes = blocks.div_(steps).round_()
+    codes = (blocks / steps).round_()
     pairs = torch.add(codes[:, :_HALF], codes[:, _HALF:], alpha=16).to(torch.int8)
-    codes.mul_(steps)
-    return torch.cat([pairs.view(torch.uint8), steps.view(torch.uint8)], 1)
+    return torch.cat([pairs.view(torch.uint8), steps.view(torch.uint8)], 1).view(-1)
 
 
 def _decode(payload: Tensor) -> Tensor:

@@ -16,6 +16,7 @@ from lightning_dopt._utils import user_code
 from lightning_dopt.combine import Mixing
 from lightning_dopt.comm.world import Comm, Pending, World
 from lightning_dopt.engine.carried import Carried
+from lightning_dopt.engine.mean import PART_BYTES, MeanReplica
 from lightning_dopt.engine.storage import parts
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.flat.slots import FlatTensors, Lane
@@ -113,7 +114,8 @@ class Drift(Carried):
             extremes = yield self._compare([lane.live for lane in lanes])
             if self._apart(extremes, f"step {step}: parameters"):
                 for lane in lanes:
-                    lane.live.copy_((yield from self._mean(lane.live.to(lane.message_dtype, copy=True))))
+                    for part in torch.split(lane.live, PART_BYTES // lane.message_dtype.itemsize):
+                        part.copy_((yield from self._mean(part.to(lane.message_dtype, copy=True))))
 
     def _compare(self, vectors: Sequence[Tensor]) -> Pending:
         """Start to find the extremes of a sample over all ranks."""
@@ -140,8 +142,8 @@ class Drift(Carried):
         return True
 
     def _mean(self, value: Tensor) -> Comm[Tensor]:
-        total: Tensor = yield self.world.all_reduce(value, _LABEL, overhead=True)
-        return total.div_(self.world.size)
+        size = self.world.size
+        return MeanReplica(self.world, [1.0 / size] * size).mean(value, _LABEL)
 
 
 def _anchors(runner: SyncRunner) -> list[Tensor]:

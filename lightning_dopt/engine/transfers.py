@@ -91,22 +91,30 @@ class Transfers:
             return ranks
         return links.open(ranks, self.world.step)
 
-    def swap(self, send: Mapping[int, Tensor], receive: Mapping[int, int]) -> Comm[dict[int, Tensor]]:
-        """Exchange bytes with other ranks, into memory that the next exchange uses again."""
+    def swap(
+        self, send: Mapping[int, Tensor], receive: Mapping[int, int], own: Tensor | None = None
+    ) -> Comm[dict[int, Tensor]]:
+        """Exchange bytes with other ranks, into memory that the next exchange uses again. See :meth:`Pending.unite` for ``own``."""
         step = self.world.step
         inspection = self.inspection
         # One message may go to several ranks, which then share one copy.
         with_checksums = {id(t): inspection.add_checksum(t, step) for t in send.values()}
         send = {j: with_checksums[id(t)] for j, t in send.items()}
         lengths = {j: nbytes + inspection.nbytes for j, nbytes in receive.items()}
-        received = yield self.world.exchange(send, lengths, self.label, self.buffers.boxes(lengths))
-        return inspection.open(received, step)
+        pending = self.world.exchange(send, lengths, self.label, self.buffers.boxes(lengths))
+        if own is not None:
+            pending.unite(own)
+        return inspection.open((yield pending), step)
 
     def swap_checked(
-        self, send: Mapping[int, Tensor], receive: Mapping[int, int], packings: Mapping[int, Packing | None]
+        self,
+        send: Mapping[int, Tensor],
+        receive: Mapping[int, int],
+        packings: Mapping[int, Packing | None],
+        own: Tensor | None,
     ) -> Comm[dict[int, Tensor]]:
         """:meth:`swap`, with the layout of each message that arrives."""
         step = self.world.step
-        received = yield from self.swap(send, receive)
+        received = yield from self.swap(send, receive, own)
         self.inspection.check(received, packings, step)
         return received

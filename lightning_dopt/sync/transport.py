@@ -22,7 +22,9 @@ from lightning_dopt.compress.packing import Packing
 
 Transport = Literal["auto", "all_reduce", "all_gather", "two_phase"]
 Way = Literal["all_reduce", "all_gather", "two_phase", "neighbors"]
-Swap = Callable[[Mapping[int, Tensor], Mapping[int, int], Mapping[int, Packing | None]], Comm[dict[int, Tensor]]]
+Swap = Callable[
+    [Mapping[int, Tensor], Mapping[int, int], Mapping[int, Packing | None], Tensor | None], Comm[dict[int, Tensor]]
+]
 
 
 @dataclass(frozen=True)
@@ -158,6 +160,7 @@ class TwoPhase:
                 {j: payloads[j] for j in owners},
                 dict.fromkeys(sources, mine.nbytes),
                 dict.fromkeys(sources, mine.packing),
+                None,
             )
 
         # Second phase: each owner sends the mean of its chunk to all ranks.
@@ -168,6 +171,7 @@ class TwoPhase:
                 dict.fromkeys(sources, means[self.rank]),
                 {j: self.results[j].nbytes for j in owners},
                 {j: self.results[j].packing for j in owners},
+                means[self.rank],
             )
         empty = means[self.rank][:0]
         return self.decode([means.get(j, empty) for j in range(self.size)], seed, out, phase=1)

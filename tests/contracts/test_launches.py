@@ -153,6 +153,14 @@ def test_stacks_give_the_result_of_single_tensors(plan, monkeypatch):
     assert (trained() - single).norm() < 1e-3 * single.norm()
 
 
+@pytest.mark.parametrize("count", [1, 30])
+def test_orthonormal_columns_have_the_signs_of_gram_schmidt(count, monkeypatch):
+    monkeypatch.setattr(stacks, "WITHOUT_LAUNCHES", ())
+    batch = torch.randn(count, 9, 3, generator=torch.Generator().manual_seed(0))
+    expected = batch @ torch.linalg.cholesky(batch.mT @ batch).mT.inverse()
+    torch.testing.assert_close(orthonormal_each([batch])[0], expected)
+
+
 @pytest.mark.parametrize("scale", [0.0, 1e-30, 1.0, 1e30])
 def test_reflections_complete_dependent_columns(scale, monkeypatch):
     monkeypatch.setattr(stacks, "WITHOUT_LAUNCHES", ())

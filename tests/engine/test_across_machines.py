@@ -113,6 +113,26 @@ def test_a_short_last_share_is_padded():
     torch.testing.assert_close(weights(machines)[::5], weights(simulation(plan, 2, batches=5).run(STEPS)))
 
 
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize(
+    ("codec", "transport"), [(dopt.LowRank(8, 1.0, bits=4), "auto"), (dopt.LowRank(8, 1.0), "two_phase")], ids=str
+)
+def test_unlike_devices_keep_one_replica(codec, transport, count, monkeypatch):
+    """Each decomposition has other last bits. Rounding to four bits would enlarge that from step to step."""
+    qr = torch.linalg.qr
+    draws = torch.Generator().manual_seed(0)
+
+    def unlike_qr(matrices):
+        q, r = qr(matrices)
+        return torch.return_types.linalg_qr((q * (1 + 1e-6 * torch.randn(q.shape, generator=draws)), r))
+
+    monkeypatch.setattr(torch.linalg, "qr", unlike_qr)
+    plan = Plan([Sync(what="gradients", codec=dopt.ErrorFeedback(codec), transport=transport)])
+    run = simulation(plan.across_machines(DEVICES), count * DEVICES).run(24)
+    found = weights(run)
+    assert (found - found[0]).norm(dim=1).max() <= (1e-5 if codec.rounds_sums else 0.0) * found[0].norm()
+
+
 def resume(resumed, whole):
     lockstep([engine.wait_pending() for engine in whole.engines])
     for rank, replica in enumerate(resumed.replicas):

@@ -89,7 +89,7 @@ def test_a_bucket_takes_few_operations(size):
                 operations.append(function)
             return function(*args, **kwargs or {})
 
-    def swap(send, lengths):
+    def swap(send, lengths, own):
         return send
         yield
 
