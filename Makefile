@@ -60,7 +60,7 @@ constraints: $(NEEDS)run  ## pin all packages that pyproject.toml needs; version
 run: $(NEEDS)run  ## give two hosted machines behind a slow link, and one machine, the same time, and compare their losses
 	$(BIN)/python -m recipes.demo_same_time
 
-headline: $(NEEDS)run  ## time them to the same loss three times, and write the median into the README and the manual; needs a quiet machine
+headline: $(NEEDS)run  ## time them to the same loss three times, and write the median into the manual; needs a quiet machine
 	$(BIN)/python -m benchmarks.headline
 
 tables: $(NEEDS)recipes  ## measure all tables with a loss of slow_link again, after a change of its defaults
@@ -129,7 +129,7 @@ bench: $(NEEDS)recipes  ## step times and bytes beside DDP's, also behind 100 an
 	$(BIN)/python -m benchmarks.compress.powersgd
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.compress.budgets --steps 60 --every 20
 
-gpu: $(NEEDS)recipes  ## codecs, strategies, resumed runs and speed on one GPU; writes docs/measurements/gpu.md
+gpu: $(NEEDS)recipes  ## codecs, strategies, resumed runs and speed on one GPU; writes them into docs/measurements/index.md
 	$(BIN)/python -m benchmarks.gpu --device $(DEVICE)
 
 docs: $(NEEDS)docs  ## the documentation as a site, in site/

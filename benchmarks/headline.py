@@ -1,7 +1,7 @@
-"""``make headline``: run ``python -m recipes.demo``, and put its result into the README and the manual.
+"""``make headline``: run ``python -m recipes.demo``, and put its result into the manual.
 
 The result is stored in ``docs/_data/results/headline.json``. It holds times, so measure on a quiet machine.
-Even there they vary, and so does the loss of a hosted run. So the comparison is repeated, and the pages show the median.
+Even there they vary, and so does the loss of a hosted run. So the comparison is repeated, and the page shows the median.
 Further options go to the trainings, as those of ``python -m recipes.demo`` do.
 """
 
@@ -15,7 +15,6 @@ import re
 import shlex
 import subprocess
 import sys
-from pathlib import Path
 from typing import Any
 
 from matplotlib.figure import Figure
@@ -25,9 +24,7 @@ from recipes import demo
 
 RESULT = RESULTS / "headline.json"
 PLOT = DOCS / "images" / "headline.png"
-PAGES = (DOCS.parent / "README.md", DOCS / "index.md")
-METHOD = DOCS / "measurements" / "index.md"
-"""The page with the plot and the conditions."""
+PAGE = DOCS / "measurements" / "index.md"
 MARKED = re.compile(r"(?<=<!-- headline -->\n).*?(?=<!-- end -->)", re.DOTALL)
 COLORS = {"plain": "#7a7a7a", "outer": "#c1442e", "hosted": "#1b6ca8"}
 Result = dict[str, Any]
@@ -62,7 +59,7 @@ def by_lead(result: Result) -> list[demo.Comparison]:
 
 
 def median(result: Result) -> demo.Comparison:
-    """Return the comparison that the pages show."""
+    """Return the comparison that the page shows."""
     ordered = by_lead(result)
     return ordered[(len(ordered) - 1) // 2]
 
@@ -97,26 +94,23 @@ def plot(result: Result) -> Figure:
     return figure
 
 
-def summary(page: Path, result: Result) -> str:
-    """Return the sentence and the table for a front page."""
-    method = Path(os.path.relpath(METHOD, page.parent)).as_posix()
+def summary(result: Result) -> str:
+    """Return the sentence and the table."""
     found = median(result)
     head, *rows = ("| " + " | ".join(cells) + " |" for cells in found.rows())
     table = "\n".join([head, "|---|---|---|---|", *rows])
     return f"""
 **{found.sentence()}**
 {spread(result)}
-Each machine is one CPU core, and DDP's time on the link is computed ([method]({method}#the-headline)).
 
 {table}
-
 """
 
 
 def conditions(result: Result) -> str:
     """Return the plot, and how it was measured."""
     return f"""
-`{result["command"]}` has measured [the table of the front page](../index.md) on {result["cores"]} CPU cores, \
+`{result["command"]}` has measured this on {result["cores"]} CPU cores, \
 with the sources of Python {result["python"]} as text.
 {median(result).conditions().replace("slow_link", "`slow_link`")}
 
@@ -125,10 +119,9 @@ with the sources of Python {result["python"]} as text.
 """
 
 
-def filled(page: Path, result: Result) -> str:
-    """Return the text of a page with its part of this result."""
-    block = conditions(result) if page == METHOD else summary(page, result)
-    return MARKED.sub(lambda _: block, page.read_text())
+def filled(result: Result) -> str:
+    """Return the text of the page with this result."""
+    return MARKED.sub(lambda _: summary(result) + conditions(result), PAGE.read_text())
 
 
 def main() -> None:
@@ -140,8 +133,7 @@ def main() -> None:
         RESULT.write_text(json.dumps(measure(options, given.repeats)) + "\n")
     result = json.loads(RESULT.read_text())
     plot(result).savefig(PLOT, dpi=130)
-    for page in (*PAGES, METHOD):
-        page.write_text(filled(page, result))
+    PAGE.write_text(filled(result))
 
 
 if __name__ == "__main__":

@@ -5,16 +5,19 @@ A page asks for a table with the comments ``<!-- table: NAME -->`` and ``<!-- en
 * ``file``: ``docs/_data/results/file.json`` holds the fields of a :class:`Table`.
 * ``file/key``: that file holds them under ``key``.
 * ``module:function``: the function computes a :class:`Table` from a benchmark's own file of results.
+
+A result that has no page is printed by ``--show NAME``. Its method is the entry ``method``, or the docstring of its function.
 """
 
 from __future__ import annotations
 
 import argparse
 import importlib
+import inspect
 import json
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
@@ -24,6 +27,15 @@ RESULTS = DOCS / "_data" / "results"
 DRAWN_LATER = "DOPT_TABLES_DRAWN_LATER"
 """``make tables`` sets this, since one benchmark may end while the results of another are incomplete."""
 MARKED = re.compile(r"(<!-- table: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
+COMPUTED = {
+    "one_bit": "benchmarks.support.published:one_bit",
+    "long_rounds": "benchmarks.support.published:long_rounds",
+    "outer_momentum": "benchmarks.support.published:outer_momentum",
+    "memory": "benchmarks.engine.scale.report:cost",
+    "pretrained_links": "benchmarks.strategies.pipeline.pretrained_links:table",
+    "finetune_split": "benchmarks.recipes.split:table",
+}
+"""The short names of computed tables that have no page."""
 
 
 @dataclass(frozen=True)
@@ -73,16 +85,22 @@ def _entry(name: str) -> dict[str, Any]:
     return stored(file)[key] if key else stored(file)
 
 
+def _function(name: str) -> Callable[[], Table] | None:
+    module, _, function = COMPUTED.get(name, name).partition(":")
+    return getattr(importlib.import_module(module), function) if function else None
+
+
 def described(name: str) -> str:
     """Return a stored result that has no page: its method, and its table."""
-    return f"{_entry(name).get('method', '')}\n\n{table(name).markdown()}".lstrip()
+    function = _function(name)
+    method = inspect.getdoc(function) if function else _entry(name).get("method", "")
+    return f"{method}\n\n{table(name).markdown()}".lstrip()
 
 
 def table(name: str) -> Table:
     """Return the table that a page's comment names."""
-    if ":" in name:
-        module, function = name.split(":")
-        return getattr(importlib.import_module(module), function)()
+    if function := _function(name):
+        return function()
     found = _entry(name)
     return Table(**{field.name: found.get(field.name) for field in fields(Table)})
 
@@ -94,7 +112,7 @@ def filled(text: str) -> str:
 
 def pages() -> list[Path]:
     """Return all pages that may hold tables."""
-    return [DOCS.parent / "README.md", *sorted(DOCS.parent.glob("CHANGELOG*.md")), *sorted(DOCS.rglob("*.md"))]
+    return [DOCS.parent / "README.md", DOCS.parent / "CHANGELOG.md", *sorted(DOCS.rglob("*.md"))]
 
 
 def write(paths: Sequence[Path] = ()) -> None:

@@ -1,7 +1,8 @@
-"""Build hooks of the documentation: fences without the tests' marker, the reference of API, commands and topologies."""
+"""Build hooks of the documentation: fences without the tests' marker, and all that is generated from the package."""
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import importlib
 import inspect
@@ -16,16 +17,34 @@ from unittest import mock
 
 from lightning_dopt.topology import Topology, by_name, names, summary
 from lightning_dopt.topology.plot import draw
+from lightning_dopt_command import answer
 
 TABLE = "<!-- the table of all topologies -->"
 PICTURES = "<!-- the pictures of all topologies -->"
 COMMANDS = "<!-- the help of all commands -->"
+RECIPES = "<!-- the list of all recipes -->"
+STRATEGIES = "<!-- the table of all strategies -->"
+CLASSES = "<!-- the advised classes -->"
+OPTIONS = re.compile(r"<!-- the options of (\S+) -->")
+DOCSTRING = re.compile(r"<!-- docstring: (\S+)(?: from (.+))? -->")
+"""It names the file of a module, and perhaps the heading at which the part for users begins."""
+ADVISED = (
+    "lightning_dopt.strategies.SlowLinkStrategy",
+    "lightning_dopt.strategies.CompressedDDPStrategy",
+    "lightning_dopt.strategies.GossipStrategy",
+    "lightning_dopt.strategies.PooledStrategy",
+    "lightning_dopt.strategies.ReplicaStrategy",
+    "lightning_dopt.callbacks.LowRank",
+)
+"""The first page of the API has these, and the others leave them out."""
+ROOT = Path(__file__).parents[1]
 FOLDER = "pictures"
 SIZES = (8, 12, 32)
 """World sizes in the table of topologies."""
 PICTURED = 8
 WITH_METHODS = ("plan", "engine", "simulate", "forecast", "comm", "zeroth_order.runtime")
 """Modules with classes that users call methods of; of others the arguments are enough."""
+WITHOUT_METHODS = "\n    options: {members: false}"
 
 
 def on_files(files: Any, config: Any, **_: object) -> Any:
@@ -44,18 +63,56 @@ def on_page_markdown(markdown: str, **_: object) -> str:
         markdown = filled(markdown)
     if COMMANDS in markdown:
         markdown = markdown.replace(COMMANDS, commands())
+    if RECIPES in markdown:
+        markdown = markdown.replace(RECIPES, printed_by("recipes", "--all"))
+    if STRATEGIES in markdown:
+        markdown = markdown.replace(STRATEGIES, strategies())
+    markdown = OPTIONS.sub(lambda marker: printed_by("fit", "-c", marker[1], "--help"), markdown)
     markdown = re.sub(r"^::: (\S+)$", lambda line: reference(line[1]), markdown, flags=re.MULTILINE)
+    markdown = markdown.replace(CLASSES, "\n\n".join(f"::: {name}{WITHOUT_METHODS}" for name in ADVISED))
+    markdown = with_docstrings(markdown)
     return markdown.replace("```python no-run\n", "```python\n")
 
 
 def on_page_content(html: str, **_: object) -> str:
     """Shorten references in docstrings, and keep short code and numbers with their units on one line."""
     html = re.sub(r":\w+:<code>~?[\w.]*?(\w+)</code>", r"<code>\1</code>", html)  # :class:`~a.b.C` becomes C
+    html = html.replace("<p>.. code-block:: python</p>", "")
     html = re.sub(r"<code>([^\s<]{1,32})</code>", r'<code class="word">\1</code>', html)
     # Code is skipped, since readers copy it.
     return re.sub(
         r"(?s)(<(pre|code)\b.*?</\2>)|(?<=\d) (?=%|(?:m?s|[kMG]B|[MG]?bit/s)\b)", lambda m: m[1] or "&nbsp;", html
     )
+
+
+def with_docstrings(markdown: str) -> str:
+    """Return a page with the docstrings of modules in place of their markers."""
+    return DOCSTRING.sub(lambda marker: docstring(marker[1], marker[2]), markdown)
+
+
+def docstring(path: str, heading: str | None = None) -> str:
+    """Return the docstring of a module as Markdown, from one of its headings on."""
+    text = ast.get_docstring(ast.parse((ROOT / path).read_text(encoding="utf-8"))) or ""
+    text = re.sub(r"^(.+)\n-{3,}$", r"### \1", text, flags=re.MULTILINE)
+    text = re.sub(r"(?<!`)``([^`]+)``(?!`)", r"`\1`", text).replace("::\n", ":\n")
+    return text[text.index(f"### {heading}\n") :] if heading else text
+
+
+def printed_by(*words: str) -> str:
+    """Return the answer of a command of ``dopt`` that needs no torch, as a block."""
+    return f"```text\n{answer(list(words))}\n```"
+
+
+def strategies() -> str:
+    """Return a Markdown table of the names that this package has registered, without their forms for notebooks."""
+    from lightning.pytorch.strategies import StrategyRegistry
+
+    rows = ["| name | class | method |", "|---|---|---|"]
+    for name, entry in StrategyRegistry.items():
+        cls = entry["strategy"]
+        if cls.__module__.startswith("lightning_dopt") and not name.endswith("_notebook"):
+            rows.append(f"| `{name}` | `{cls.__name__}` | {entry['description']} |")
+    return "\n".join(rows)
 
 
 def commands() -> str:
@@ -82,10 +139,9 @@ def reference(module: str) -> str:
     known = vars(importlib.import_module(module))
     own = [name for name in lightning_dopt.__all__ if getattr(known.get(name), "__module__", "") == module]
     public = known.get("__all__", own)
-    members = "" if module.endswith(tuple(f".{name}" for name in WITH_METHODS)) else "\n    options: {members: false}"
-    return "\n\n".join(
-        f"::: {module}.{name}{members}" for name in sorted(public, key=str.lower) if explains(known[name])
-    )
+    members = "" if module.endswith(tuple(f".{name}" for name in WITH_METHODS)) else WITHOUT_METHODS
+    paths = [f"{module}.{name}" for name in sorted(public, key=str.lower) if explains(known[name])]
+    return "\n\n".join(f"::: {path}{members}" for path in paths if path not in ADVISED)
 
 
 def explains(value: object) -> bool:

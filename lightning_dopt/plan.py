@@ -1,4 +1,18 @@
-"""Plan and Sync: the description of a training method, checked when it is created."""
+"""Plan and Sync: the description of a training method, checked when it is created.
+
+Values or changes
+-----------------
+
+The anchor is a copy of the selected parameters, float32 or wider, equal on all ranks. With ``"value"`` it exists only if there
+is an outer optimizer. Gradients, buffers and optimizer states have no anchor and always use ``"value"``.
+
+* **Without compression** both signals give the same result over the complete graph, because
+  ``mean(anchor - x) = anchor - mean(x)``.
+* **With a lossy codec** changes are better: their error shrinks with them as training converges. Compressed weights would be
+  disturbed in every round, so ``Sync(signal="value", codec=Int8())`` is refused.
+* **Over a sparse topology** anchors differ between ranks and would drift apart, so ``"delta"`` is refused by ``Plan.check``. To
+  compress values there use ``Difference``, which sends the difference to a copy that neighbors already have.
+"""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contracts.page import PAGE
+from tests.support.repository import ROOT
 from tests.support.versions import SHARDS
 
 AT_IMPORT = {"saving.pl_load", "_CheckpointConnector._select_ckpt_path"}
@@ -38,4 +38,5 @@ def test_only_the_listed_patches_remain(tmp_path):
     assert before == after
     assert len(found) >= 10
     assert {name: set(changed) - AFTER_FITS for name, changed in found.items()} == {name: set() for name in found}
-    assert all(name.rpartition(".")[2] in PAGE.read_text() for name in AFTER_FITS)
+    patches = (ROOT / "docs" / "architecture.md").read_text().partition("## Patches")[2]
+    assert all(name.rpartition(".")[2] in patches for name in AFTER_FITS)

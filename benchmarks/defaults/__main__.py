@@ -1,6 +1,6 @@
 """``make tables``: measure all tables with a loss of ``slow_link`` again, after a change of its defaults.
 
-``DOPT_BENCHMARK_DATA`` names the folder of the data; see ``docs/measurements/index.md``. The last benchmark needs a quiet
+``DOPT_BENCHMARK_DATA`` names the folder of the data; see ``benchmarks/defaults/__init__.py``. The last benchmark needs a quiet
 machine. An interrupted call continues where it was.
 
 ``docs/_data/results/defaults.json`` holds the fingerprint of the default, and the benchmarks that were measured with it.
@@ -73,10 +73,10 @@ def main() -> None:
     if unknown := set(names) - set(BENCHMARKS):
         parser.error(f"{min(unknown)} is none of {', '.join(BENCHMARKS)}")
     if DATA not in os.environ:
-        parser.error(f"set {DATA} to the folder of the data; see docs/measurements/index.md")
+        parser.error(f"set {DATA} to the folder of the data; see benchmarks/defaults/__init__.py")
     measure(names)
     tables.write()
-    print("The tables are drawn. Check the sentences around them, and the README's limits, against `git diff docs`.")
+    print("The tables are drawn. Check the sentences around them, and the README, against `git diff docs`.")
 
 
 if __name__ == "__main__":

@@ -40,7 +40,6 @@ class Benchmark(NamedTuple):
 _WITH_THE_RULE = ("slow_link", "fast_gossip", "outer step")
 BENCHMARKS = {
     "second_machine": Benchmark("benchmarks.second_machine", "second_machine", ("slow_link",)),
-    "ablation": Benchmark("benchmarks.second_machine.ablation", "rule_ablation"),
     "same_loss": Benchmark("benchmarks.same_loss", "same_loss", _WITH_THE_RULE),
     "gossip_risks": Benchmark("benchmarks.same_loss.gossip_risks", "gossip_risks", _WITH_THE_RULE),
     "widths": Benchmark("benchmarks.fine_tuning.widths", "widths", _WITH_THE_RULE),

@@ -1,7 +1,7 @@
 """``python -m benchmarks.fine_tuning [JOB ...]``: pretrained models at published learning rates, beside DDP.
 
 It takes about 45 minutes on one core. Runs that ``docs/_data/results/fine_tuning.json`` holds are not repeated.
-``DOPT_BENCHMARK_DATA`` names the folder of the data; see ``docs/measurements/index.md``.
+``DOPT_BENCHMARK_DATA`` names the folder of the data; see ``benchmarks/defaults/__init__.py``.
 """
 
 from __future__ import annotations

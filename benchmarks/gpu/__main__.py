@@ -8,7 +8,7 @@
 * Time of a step and peak memory on the byte GPT in bfloat16, compiled, compared with Lightning's DDP.
 * CR-Net and the dense model of 130 million parameters.
 
-It prints a table, writes ``docs/measurements/gpu.json``, and draws the page ``docs/measurements/gpu.md`` from it. ``--device
+It prints a table, writes ``docs/measurements/gpu.json``, and ends ``docs/measurements/index.md`` with it. ``--device
 cpu`` runs the same in small, and writes nothing; nor does ``--rows``.
 """
 
@@ -37,13 +37,12 @@ from torch.utils.data import DataLoader
 import lightning_dopt as dopt
 from benchmarks.compress.compressors import COMPRESSORS
 from benchmarks.gpu import hosted, life
-from benchmarks.gpu.page import PAGE, page
+from benchmarks.gpu.page import PAGE, RESULTS, page
 from benchmarks.gpu.ranks import RankError, Ranks
 from benchmarks.gpu.table import TABLE
 from benchmarks.lowrank import methods as lowrank
 from recipes.llm.model import ByteGPT
 
-RESULTS = PAGE.with_suffix(".json")
 Row = dict[str, Any]
 """What was measured; with an entry ``error``, which is empty if all is well."""
 

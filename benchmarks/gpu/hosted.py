@@ -2,6 +2,11 @@
 
 ``python -m benchmarks.gpu.hosted`` measures the mock GPU of the tests, and ``make gpu`` a real one. The slower machine is a CPU
 that sleeps, so one GPU is enough, and the equal hashes at the end show that both kinds of machine have the same model.
+
+On the mock, the seconds cover only the host's own work. They leave out the kernels and a driver's time for their launches,
+which only a real GPU can show. Set ``OMP_NUM_THREADS=1`` and
+``GLIBC_TUNABLES=glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=8000000000``, so that the mock keeps freed memory as CUDA
+does.
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
-"""The page of the documentation about GPUs, which ends with what ``make gpu`` measured."""
+"""The overview of the measurements, which ends with what ``make gpu`` measured."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
 
-PAGE = Path(__file__).parents[2] / "docs" / "measurements" / "gpu.md"
+PAGE = Path(__file__).parents[2] / "docs" / "measurements" / "index.md"
+RESULTS = PAGE.with_name("gpu.json")
 MEASURED = "## Measured on a GPU\n"
 """The last section of the page, which ``make gpu`` writes; the rest is kept."""
 NOTHING = "\n**Nothing has run on a real GPU, or over real NCCL, yet.**\n"

@@ -1,6 +1,22 @@
 """The table: one row for every strategy, callback and fine-tuning recipe, and for options that take another path on a device.
 
 ``make gpu`` runs it on GPUs, and the tests on a pretended one, see ``life.py``.
+
+A row trains a tiny model on 1 to 4 ranks, through validation, checkpoints, SIGTERM, a resume, ``validate``, ``test`` and
+``predict``. The result is compared with a run on the CPU. The weights may differ by this share of the distance that training
+has moved them:
+
+* 0.0001 on the mock GPU. By chance, a rounding error can push a value to the next level of a quantizer. So a row that misses
+  this limit, but stays within 0.05, is tried again with up to two other seeds, each with a warning, and must meet the limit
+  with one of them.
+* 0.05 on a real GPU; this limit is an estimate. A resumed run must also be within 0.0001 of an uninterrupted run on that GPU.
+  Rows with dropout get only this second comparison.
+* 0.01 for ``async_gossip`` and ``a2cid2``, and 0.5 for ``dadao`` and ``async_local``, since the speed of the ranks changes
+  their results.
+* 0.9 for stochastic codecs on a real GPU.
+
+The mock has NCCL's streams. Tests on up to three servers look for races between streams, and for ranks that launch operations
+in opposite orders. The tests on the mock GPU need torch 2.14 and a C++ compiler.
 """
 
 from __future__ import annotations

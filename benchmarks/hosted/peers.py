@@ -29,7 +29,6 @@ SECONDS = (0.2, 0.6)
 ROUND_TRIP_MS = 40.0
 RESET, CUT, MEND, KILL, RETURN, END = 30.0, 70.0, 130.0, 190.0, 220.0, 300.0
 EVENTS = {RESET: "reset", CUT: "cut", MEND: "mend", KILL: "kill", RETURN: "return"}
-PHASES = ("no fault", "after the reset", "outage", "after the outage", "killed", "after the return")
 GAP = 20.0
 Result = dict[str, Any]
 
@@ -88,30 +87,24 @@ def figures(record: Record) -> Result:
 
 
 def tables_of(results: Mapping[str, Result]) -> dict[str, tables.Table]:
-    """Return the table of whole runs, and that of their phases."""
+    """Return the table of whole runs."""
     possible = [possible_steps(*phase) for phase in pairwise([0.0, *EVENTS, END])]
     whole = []
-    by_phase = []
     for name in (name for name in ENTRIES if name in results):
         result = results[name]
         title = ENTRIES[name].title
         network = "behind NAT" if result["nat"] else "open"
         if "failure" in result:
             whole.append([title, network, None, None, None, None, f"did not run: {result['failure']}"])
-            by_phase.append([title, *[None] * len(PHASES)])
             continue
         shares = [percent(sum(result[key]) / sum(possible)) for key in ("taken", "kept")]
         whole.append([title, network, *shares, result["after_outage"], result["after_return"], result["outcome"]])
-        by_phase.append([title, *(percent(kept / most) for kept, most in zip(result["kept"], possible, strict=True))])
     versions = sorted({result["version"] for result in results.values() if result["version"]})
     hardware = "; ".join(sorted({result["hardware"] for result in results.values()}))
     origin = ("make peers", ", ".join([hardware, *versions]), "one run each")
     steps = ["steps taken", "steps in the final model"]
     columns = ["method", "network", *steps, "united after the outage", "after the return", "one model"]
-    return {
-        "whole": tables.Table(columns, whole, *origin),
-        "phases": tables.Table(["method", *PHASES], by_phase, *origin),
-    }
+    return {"whole": tables.Table(columns, whole, *origin)}
 
 
 def main() -> None:

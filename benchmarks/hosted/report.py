@@ -12,7 +12,7 @@ from typing import Any
 
 from benchmarks import tables
 
-PAGE = tables.DOCS / "measurements" / "hosted.md"
+PAGE = tables.DOCS / "measurements" / "servers.md"
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:

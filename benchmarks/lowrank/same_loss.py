@@ -1,7 +1,7 @@
 """``python -m benchmarks.lowrank.same_loss``: the time to one loss of a dense model, its low-rank form and a narrow model.
 
 The low-rank model is that of the README's call. It trains what ``docs/_data/results/lowrank_same_loss.json`` lacks.
-``DOPT_BENCHMARK_DATA`` names the folder of the data; see ``docs/measurements/index.md``.
+``DOPT_BENCHMARK_DATA`` names the folder of the data; see ``benchmarks/defaults/__init__.py``.
 """
 
 from __future__ import annotations

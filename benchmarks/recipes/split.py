@@ -81,7 +81,15 @@ def measure(options: list[str], machines: int) -> list[Result]:
 
 
 def table(results: Result | None = None) -> tables.Table:
-    """Return the table of some results, or of the stored ones."""
+    """Memory, loss and bytes of a split fine-tune against one machine, from ``results`` or from the stored ones.
+
+    ``llm/finetune_split`` and ``llm/finetune`` train SmolLM2-135M-Instruct on the same 50 batches, with adapters of rank 8 in
+    ``q_proj`` and ``v_proj``. Both validate on 12 chats before and after, and save once.
+
+    Both machines hold the tied embeddings, which are a fifth of this model. The other bytes are those of validation, of the
+    speed test before training, and of the second machine's adapters. Adapters in all linear layers, the default, send more with
+    each checkpoint, so a run with them must be longer to reach this share.
+    """
     results = results or tables.stored(RESULT.stem)
     (one,) = results["one"]
     two = results["two"]
@@ -115,7 +123,6 @@ def main() -> None:
     }
     if not extra:
         RESULT.write_text(json.dumps(results, indent=1) + "\n")
-        tables.write([tables.DOCS / "measurements" / "model_parallel.md"])
     print(table(results).markdown())
 
 

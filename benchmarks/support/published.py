@@ -51,7 +51,11 @@ def _against_ddp(file: str, command: str) -> Table:
 
 
 def one_bit() -> Table:
-    """Methods with one bit per parameter on four ranks."""
+    """Methods with one bit per parameter on four ranks.
+
+    Four ranks train 0.11 million parameters for 2,000 steps, and the mean is compressed a second time
+    (``drive(two_phase=True)``).
+    """
     options = "--methods DDP DRIVE Efficient-Adam --steps 2000 --width 64 --lr 6e-3"
     return _against_ddp("one_bit", f"python -m benchmarks.plans.equal_tokens {options}")
 
@@ -60,7 +64,14 @@ LONG_ROUNDS = "python -m benchmarks.plans.long_rounds --json docs/_data/results/
 
 
 def long_rounds() -> Table:
-    """DiLoCo after a dense phase; the benchmark counts the bytes after that phase only."""
+    """DiLoCo after a dense phase; the benchmark counts the bytes after that phase only.
+
+    As in DiLoCo's paper, all methods continue from one model: 1,500 steps with mean gradients, then 6,000 more. Two ranks train
+    0.11 million parameters with ``ErrorFeedback(Int4())``. "One rank" sees half of the tokens.
+
+    **The dense phase dominates the traffic.** Rounds of 75 steps send 565 times less than DDP after that phase, and 5 times
+    less over the whole run.
+    """
     settings, options = _repeated("long_rounds"), stored("long_rounds")["options"]
     ddp = settings["DDP, -"]
     dense = ddp[0]["bytes"] * options["dense"] / (options["steps"] - options["dense"])
@@ -74,7 +85,11 @@ def long_rounds() -> Table:
 
 
 def outer_momentum() -> Table:
-    """DiLoCo's loss by outer optimizer."""
+    """DiLoCo's loss by outer optimizer.
+
+    This is the first seed of the runs of ``long_rounds``, by outer learning rate and momentum. The paper's momentum of 0.9
+    loses most or all of what the second rank adds.
+    """
     runs, outers = stored("long_rounds"), ("(0.7, 0.9)", "(0.7, 0.5)", "(1.0, 0.0)")
     rows = [
         [steps, *(f"{runs[f'DiLoCo, rounds of {steps}, {outer}, seed 0']['loss']:.3f}" for outer in outers)]

@@ -1,7 +1,7 @@
 """The table of earlier names. Paths are relative to ``lightning_dopt``; ``module:name`` is something in a module.
 Only paths in ``lightning_dopt_command`` begin with their package.
 
-``python -m tests.releases upgrading`` writes ``docs/reference/earlier_names.md`` from it.
+``python -m tests.releases upgrading`` writes the ``README.md`` of this folder from it.
 """
 
 from __future__ import annotations

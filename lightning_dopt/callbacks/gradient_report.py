@@ -49,6 +49,19 @@ class GradientReport(Callback):
 
     For this all ranks add up a table of 4 kB per rank. If they take different steps, they are not compared.
 
+    Its advice follows these rules:
+
+    * ``codec``: the shortest messages among the codecs that keep 95 % of the gradient's squared norm, a rule of thumb.
+    * ``rank``: the range of ranks that keep 95 % of each of the 16 largest matrices.
+    * ``method``: the data count as non-IID if at least 20 % of the difference between the ranks' gradients is still there at
+      the next measurement. This is a rule of thumb.
+    * ``depth``: printed if the norms of the first and last matrix differ by a factor of 100.
+    * ``curvature``: with ``curvature=True``: a warning from 80 % of SGD's bound ``2 / lr``.
+
+    Measure with your real batch size, which bounds the rank of a gradient. A measurement takes about as long as a training
+    step. Ranks are compared only right after an average. The report skips unbiased codecs, because their errors average out,
+    and it does not see the changes that local updates send.
+
     Args:
         every_n_steps: Optimizer steps between measurements.
         curvature: Also measure the largest eigenvalue of the Hessian of this rank's batch, in the time of about 30 backward

@@ -7,6 +7,10 @@ From 5 on, that rule takes the roles of parameters from their modules. From 6 on
 From 7 on, the ladder of a new run tells latency from bandwidth. From 8 on, the outer step of a new run suits fine-tunes.
 
 To change a state, raise :data:`FORMAT`, and add a step to the migrations in ``_earlier/formats.py``.
+
+To detect a changed plan, a checkpoint stores the plan's classes and arguments, the content of a topology's file, the class of
+the outer optimizer, and the transport of each message. A function among the arguments is compared by its name. Plans in
+hyperparameters load with ``weights_only=True`` (torch 2.6 and later), unless they hold a function or a custom class.
 """
 
 from __future__ import annotations

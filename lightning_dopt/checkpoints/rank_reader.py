@@ -1,4 +1,14 @@
-"""Finds, checks and reads the files of a checkpoint, on whichever node they are."""
+"""Finds, checks and reads the files of a checkpoint, on whichever node they are.
+
+| at a resume | result |
+|---|---|
+| a node lacks the main file, or has an older one | the first node that has one decides |
+| a rank's file is missing or damaged, but another node has it | the file travels over the link |
+| the file is damaged everywhere, or belongs to another save | an error names the file and the node |
+| the file is missing everywhere, and nodes see different files | the same error, because a disk may be unmounted |
+| the file is missing, and all ranks see the same files | all ranks start from the mean, with a warning |
+| ``ckpt_path="last"``, and only the first node has lost its folder | an error, instead of a start from step 0 |
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,17 @@ checkpoint per rank, without the tensors that another file on its disk has (:mod
 and is written last, atomically; older tags are removed only then. So a kill at any moment leaves either the previous
 checkpoint or the new one complete. The functions here act on the disk that this rank sees, and other ranks may remove the
 same files at the same time.
+
+With ``RestartPoints`` a file refers to that of the first rank on its disk. Files of a custom ``CheckpointIO`` are
+self-contained. Unlike Lightning, a save waits until its files are on the disk.
+
+The replicas of a save stay while any file in its folder belongs to it. So a main file that you rename, copy or compress there,
+with ``.ckpt`` still in the name of the archive, resumes exactly. To move it elsewhere for good, move its ``.replicas`` folder
+with it. A file that is away keeps its replicas until files have vanished three more times. Then the run takes it that your code
+deletes checkpoints of that age, says so, and removes their replicas at the next save. In a bucket, with a custom
+``CheckpointIO`` and under ``RestartPoints``, replicas go when their main file is replaced or removed by the run.
+
+Code that finds checkpoints by the start of their name must skip the ``.replicas`` folders.
 """
 
 from __future__ import annotations

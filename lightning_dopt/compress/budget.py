@@ -1,4 +1,11 @@
-"""Choose a ratio, rank or number of bits per tensor: fewest bytes for a given error, or least error for given bytes."""
+"""Choose a ratio, rank or number of bits per tensor: fewest bytes for a given error, or least error for given bytes.
+
+* Over sparse topologies this all-reduce makes all ranks wait for each other once in ``every`` rounds. It is refused with
+  ``on_lost_peer="continue"`` or ``patience``.
+* If a sync sends several messages per round (gradient buckets, dtypes), each has its own choices. ``Gradients(bucket_mb=0)``
+  makes one message.
+* ``forecast`` and ``dopt describe`` count the bytes of the first choice. Later choices depend on the training.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,11 @@
 
 Ranks that decode the same messages keep equal anchors, or equal parameters, without ever sending them. That needs equal bits from
 QR, SVD and matrix products, which different models of GPUs do not give.
+
+Ranks therefore compare a sample of their anchors in each round with a lossy codec or ``Isotropic``, and of their parameters
+every 100 steps in gradient plans. Beyond a relative difference of 1e-6 they average them, with one warning. Plans with overlap
+read the comparison a round later, so no step waits for it. There is no such comparison in elastic runs, with ``leave_out`` or
+``on_lost_peer="continue"``, or where a correction changes the shared model.
 """
 
 from __future__ import annotations

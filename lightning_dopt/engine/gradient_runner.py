@@ -1,4 +1,19 @@
-"""Sends gradients in buckets, while backward still computes the gradients of earlier layers."""
+"""Sends gradients in buckets, while backward still computes the gradients of earlier layers.
+
+That needs the Trainer's automatic optimization. It also holds for the mean within a machine under ``gossip``, ``slow_link`` and
+``pooled``.
+
+* any model: From the second step on, buckets leave in the order in which the first backward pass completed them.
+* two phases, or PowerSGD's two sums: The second begins once further buckets of half the size have left. Sizes decide this,
+  since NCCL needs one order of launches on all ranks. If the first has not ended by then, the backward pass waits for it.
+* unused parameters: They are found in the graph of the loss, and hold no bucket back. A custom autograd function, a reentrant
+  checkpoint or your own ``backward`` may hide parameters. Buckets with unused ones then leave last.
+* ``16-mixed``: An overflow may show after some buckets have left, so each rank keeps a second copy of its error memory to
+  return to. Codecs with a budget wait for the end of the backward pass.
+* ``torch.compile``: Graphs are cut at the size of a bucket, as under DDP. ``torch._dynamo.config.optimize_ddp = False`` turns
+  that off. With torch 2.4, and in other loops, compile each block instead.
+* several syncs of gradients: The largest one overlaps, and the others follow it.
+"""
 
 from __future__ import annotations
 

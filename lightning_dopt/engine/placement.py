@@ -2,6 +2,13 @@
 
 The activations are unknown until a step has run. So large state begins on the host, and moves to the device before the first round
 if the steps have left ample room there. Results do not depend on the place, so each rank chooses for itself.
+
+Own outer steps and merges change the weights where they are. Encoding and the outer step run where the state is, on a stream of
+their own. The state stays on the host in these further cases:
+
+* The outer step works on whole matrices, as ``Isotropic`` does, or the plan has a custom component, which may need the CPU.
+* The weights are sharded, or the device is MPS, where the package uses no streams.
+* An earlier start in this folder has run out of memory.
 """
 
 from __future__ import annotations

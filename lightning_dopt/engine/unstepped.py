@@ -8,6 +8,13 @@ them for a write to the whole model. A weight is left out
 
 It returns when it is given to an optimizer, or is updated by hand: it changes, and its gradient is cleared. The gradient of a
 target network that is not detached only grows.
+
+Such weights are still sent in these cases, unless you freeze them:
+
+* Plans that only average gradients send all gradients, as DDP does. Plans that remember no weights, such as gossip, also send a
+  weight that an optimizer has.
+* A sync selects only such weights, or has more fragments than there are other tensors.
+* The model is sharded or in a pipeline, or the strategy is bilevel, asynchronous, elastic or has ``on_lost_peer="continue"``.
 """
 
 from __future__ import annotations

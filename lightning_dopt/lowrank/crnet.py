@@ -49,6 +49,11 @@ class CRNet(Method):
     to ``"forward"``, with a warning. All modes apply only in training. Gradients are those of plain autograd, up to
     rounding.
 
+    In shards of 16 bits, ``beta`` has 16 bits too, since FSDP needs one type; a warning advises mixed precision. Recomputation
+    needs blocks that return one tensor and no key-value cache, and the last two modes need every block in every step. With
+    ``"none"``, other activation checkpointing works around and within blocks, such as ``gradient_checkpointing_enable()``. It
+    must have ``use_reentrant=False``, and it keeps the outputs of all layers.
+
     Args:
         beta: Initial value of all ``beta``.
         learn_beta: Whether to train them; otherwise they are buffers.

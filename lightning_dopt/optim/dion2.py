@@ -40,10 +40,13 @@ class Dion2(Optimizer):
     With ``fraction=1`` this is Muon without Nesterov momentum.
 
     Ranks that share a matrix select the rows that a single rank would. One rank gets them, orthonormalizes them and returns them;
-    for other matrices it is another rank. The documentation of sharded training has the number of bytes.
+    for other matrices it is another rank.
 
     Embeddings, the output layer and vectors need another optimizer, see :class:`~lightning_dopt.optim.Combined`. Kernels of
     convolutions are matrices with one row per output channel.
+
+    On CPUs without bfloat16, ``dtype=torch.float32`` is faster and doubles the bytes. ``comm/bytes/momentum`` counts its
+    messages. With unsharded matrices it sends nothing.
 
     Args:
         params: Parameters with at least two dimensions, or parameter groups of them.

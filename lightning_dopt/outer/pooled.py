@@ -31,7 +31,7 @@ from lightning_dopt.outer.optimizers import Outer
 LONGEST_ROUND = 16
 """Steps of a round beyond which the run has too few updates, so that ``slow_link`` is usually better."""
 FEWEST_UPDATES = 32
-"""The fewest updates with which the rule has come close to DDP in ``docs/measurements/long_rounds.md``."""
+"""The fewest updates with which the rule has come close to DDP in ``docs/measurements/slow_links.md``."""
 _ITERATIONS = 5
 _SECOND_MOMENTUM = 0.9
 _ADAM_GAIN = 2.0

@@ -1,4 +1,104 @@
-"""Federated averaging and its variants: some clients take local steps, and each round ends with one average."""
+"""Federated averaging and its variants: some clients take local steps, and each round ends with one average.
+
+Each rank is a client with its own data. There is **no server**: every rank keeps the common weights (the anchor) and computes
+the same server step.
+
+```text
+anchor = server step with gradient  sum_{i in sample} w_i (anchor - x_i)        x_i: H local steps from the anchor
+```
+
+```python
+import lightning_dopt as dopt
+
+plan = dopt.plans.fedavg(sync_every=20, fraction=0.3, counts=[600, 120, 80, 400, 90, 310])
+strategy = dopt.ReplicaStrategy(plan=plan)  # Trainer(strategy=strategy)
+```
+
+**Use** these plans to study client sampling, non-IID data or personalization. **Do not use** them for clients that come and go:
+all ranks stay connected and train in lockstep. Hosted runs and elastic rounds allow that.
+
+| case | plan |
+|---|---|
+| IID data | ``fedavg`` |
+| non-IID data | ``scaffold``; with other optimizers than SGD ``scaffold(option="mean")`` |
+| non-IID data, slow links | ``scallion`` (unbiased codec), ``scafcom`` (any codec) |
+| an adaptive server optimizer | ``fedadam``, ``fedyogi``, ``fedadagrad`` |
+| fairness between clients | ``fedce`` |
+| personal models | ``apfl``, or a shared part |
+| adapters of a frozen model | ``cellm`` |
+| samples of the posterior | ``fsgld`` |
+
+Non-IID data
+------------
+
+With several local steps, clients drift toward their own minima. For quadratic losses with curvatures ``A_i`` and minima
+``c_i``, ``fedavg`` ends at ``(sum B_i)^-1 sum B_i c_i`` with ``B_i = I - (I - lr A_i)^H``.
+
+``fedprox`` makes that bias smaller. With SGD, ``scaffold``, ``scallion``, ``scafcom``, ``fedspeed``, ``fed_admm``,
+``robust_admm``, ``proxy_prox`` and ``proxskip`` remove it, at these costs. ``proxskip`` and both kinds of ADMM need all ranks
+for that.
+
+SCAFFOLD takes local steps with ``g - c_i + c``, where ``c_i`` estimates the client's gradient and ``c`` the mean gradient. By
+default it learns both from the message with the change, so compression errors fade. ``option="I"`` (the round's first gradient)
+and ``"mean"`` (its mean gradient) send a second message, and allow the learning rate to change within a round. With sampling,
+``fedspeed`` is exact only with ``dual_mean="all"``.
+
+``fedce`` gives more weight to clients with unusual changes. With ``errors="plus"`` or ``"times"`` a client also gets more
+weight if the model of the other clients does badly on its data. ``callbacks.ClientErrors("val_loss")`` measures that.
+
+Client sampling
+---------------
+
+``Sample(fraction, counts, seed)`` draws ``max(1, round(fraction n))`` ranks per round from the seed. The result is their mean,
+weighted by ``counts``. ``sample.drawn(n, round)`` lists the ranks of a round.
+
+* The other ranks send nothing and keep their memories. Their work of the round is dropped; their loaders and schedules
+  continue.
+* All ranks receive the result, so each sampled rank sends ``n - 1`` messages.
+* ``fedavg`` resets the inner optimizer after each round, as a stateless client would, unless ``restart=False``.
+
+The server steps of ``fedadam`` and its relatives also serve other plans, as outer optimizers.
+
+Personalization
+---------------
+
+* **A personal head.** ``fedavg(match="body.*")`` shares only the body. Set ``evaluate="local"`` and ``buffers="local"``,
+  because a mean of personal parts is meaningless.
+* **APFL.** ``Personal(model)`` holds a shared copy ``w`` and a personal copy ``v``, and predicts with
+  ``alpha v + (1 - alpha) w``. ``apfl`` averages the shared copy.
+* **Adapters.** ``cellm("*lora_*", up=0.25, down=0.25)`` sends the largest quarter of the changes, and starts each round from
+  the largest quarter of the entries.
+* **DiPaCo.** Each rank trains one path through alternative modules, and each module is averaged among the ranks that have it.
+  ``PartitionedDataModule(data, partition="routed", labels="routes")`` gives rank ``r`` the samples of route ``r``.
+
+```python
+import torch
+
+from lightning_dopt.contrib.federated import Personal
+
+net = Personal(torch.nn.Linear(4, 2))
+x, y = torch.randn(8, 4), torch.randint(2, (8,))
+net.loss(lambda model: torch.nn.functional.cross_entropy(model(x), y)).backward()  # in training_step: return it
+plan = dopt.plans.apfl("net.shared.*")
+
+plan = dopt.plans.dipaco([[0, 0], [0, 1], [1, 0], [1, 1]], ["net.low.*", "net.high.*"], sync_every=150)
+assert [sync.topology.members for sync in plan] == [[[0, 1], [2, 3]], [[0, 2], [1, 3]]]
+```
+
+Games and sampling
+------------------
+
+``proxskip(maximise="critic.*")`` is ProxSkip-VIP for min-max problems, and ``local_gda`` is its biased baseline. For
+adversarial training, call ``attacked`` of ``recipes/papers/adversarial.py`` in ``training_step``.
+
+``fsgld`` samples the posterior. One chain per rank moves between the ranks, ``Langevin`` adds noise to SGD, and
+``ConduciveGradient`` corrects for local data with Gaussians fitted in the first ``fit`` steps. ``fit=0`` is DSGLD.
+
+Limits
+------
+
+Not included: secure aggregation, ADMM with one broadcast, and DiPaCo's learned routers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,29 @@
-"""MASHA1 and MASHA2: compressed communication for min-max problems and variational inequalities."""
+"""MASHA1 and MASHA2: compressed communication for min-max problems and variational inequalities.
+
+Adversarial training, robust regression and GANs solve ``min_x max_y f(x, y)``. The correction ``Ascend(match)`` negates the
+gradients of the matching parameters, so one optimizer steps both players under any plan.
+
+```python
+import lightning_dopt as dopt
+
+plan = dopt.Plan([dopt.Sync(what="gradients")], [dopt.Ascend("critic.*")])  # data parallel
+plan = dopt.Plan(dopt.plans.local_sgd(8).syncs, [dopt.Ascend("critic.*")])  # local steps
+plan = dopt.plans.masha(dopt.TopK(0.25), refresh=0.25, maximise="critic.*")  # compressed
+```
+
+``training_step`` returns ``f``. If the players have different losses, leave out ``Ascend`` and return the sum of both losses,
+each with the other player detached.
+
+| your case | take |
+|---|---|
+| uncompressed messages, or small batches | any plan with ``Ascend`` |
+| compressed messages from shared seeds (``RandK``, ``CountSketch``, ``RandomProjection``) | any plan with ``Ascend``, and a smaller learning rate |
+| other compressed messages, gradients exact or nearly so | ``plans.masha(codec, refresh, maximise)`` |
+
+With rank-specific compression such as ``TopK``, errors are as large as the ranks' gradients. On non-IID data those do not
+vanish at the solution, so descent-ascent stalls (the stored result ``bilevel/minmax``). MASHA compresses the change since a
+reference point, which does vanish. It keeps four copies of the weights.
+"""  # noqa: E501  rows of tables cannot be broken
 
 from __future__ import annotations
 

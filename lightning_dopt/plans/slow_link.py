@@ -1,4 +1,112 @@
-"""The method to take over a slow link: isotropic changes in a few bits, sent in fragments while training continues."""
+"""The method to take over a slow link: isotropic changes in a few bits, sent in fragments while training continues.
+
+Gains and roles
+---------------
+
+The full gain is ``lr / (1 - momentum)`` of ``BoundedNesterov``, which is 2.33 with the defaults of 0.7 for both. In one bit,
+error feedback keeps half of each rounding error.
+
+* **Large changes are only averaged.** ``bound`` limits their ``row_norm``, the root mean square of the norms of a tensor's
+  rows. Small networks at high learning rates move by that much within a few rounds, and amplifying such a change harms them.
+* **Tables take the mean change**, since their inner steps are longer. A *table* is the weight of an ``Embedding`` or
+  ``EmbeddingBag``. It has no bound and no ramp, and is not orthogonalized. It has no momentum either, which would move a rare
+  row for rounds in which no batch can correct it.
+* **A head is projected onto its orthogonalized form**, because the rows of absent tokens all move one way. A *head* is the
+  output layer with a row for each token, or a table that is tied to it. Other matrices keep about their norm.
+* **The rule ramps up over 16 rounds**, because an empty momentum would slow down a short fine-tune. The momentum rises from 0,
+  and the largest orthogonalized share from a half. The ramp begins again if your module overwrites its weights.
+* **The gain suits the inner optimizer**, as the next table shows. With any optimizer, rounds of fewer than 8 steps lower ``lr``
+  with the square root of their length, but not below a gain of 1.
+
+| inner optimizer | first gain | outer learning rate after the ramp | orthogonalized | from 2 to 8 replicas |
+|---|---|---|---|---|
+| Adam, and others that normalize gradients | 1.7 | ``lr``, up to 30 % more for long rounds, and 30 % more for 1 bit | yes | gains grow with the square root of their number, that of tables by less than 10 % |
+| Muon or Dion, also for a part of the model | 1 | ``lr / 2`` | no | the same |
+| SGD, and unknown optimizers | 1 | ``lr`` | yes | gains stay |
+
+On a GPU, matrices with at least 1,024 rows and columns are orthogonalized with products in float16. Fixed ranks that form one
+replica divide this work among them.
+
+Embedding tables
+----------------
+
+The number of replicas that scales their steps counts up to 8. In a hosted run it is the effective number of machines in the
+last round. Nothing more is sent, and schedulers and checkpoints see your own parameter groups. That scaling applies to torch's
+``Adam``, ``AdamW``, ``NAdam``, ``RAdam``, ``Adamax``, ``SparseAdam``, ``RMSprop`` and ``Adagrad``. A table that is tied to the
+output layer counts as a head, and is left alone. Also left alone are tables with an L2 penalty, such as the ``weight_decay`` of
+``Adam``, and those under other optimizers, under ZeRO, in elastic rounds, or in a run that began without this rule.
+``slow_link`` multiplies the mean change of these by ``table_gain``, which is 1.4, unless the optimizer is SGD.
+
+Long rounds
+-----------
+
+Much of the gain comes from frequent outer steps, and those need no link. So in rounds of 16 steps or more, each machine with
+Adam also takes *own outer steps*. Whenever a fragment leaves, the machine looks at each fragment that is not traveling. If that
+has trained for 8 steps since its last own step, or is the one that leaves, its newest change is amplified, and a share of it is
+orthogonalized:
+
+```text
+d_i = y_i - x_i                                    y_i are the weights after the last own step
+p_i = max(p_i, row_norm(d_i))                      the peak of this matrix in the whole run
+x_i = y_i - min(2, max(1, 0.004 H / p_i)) o_i      H is the length of a round
+```
+
+So a matrix that moves slowly doubles its steps, and one that has ever moved fast does not. A limit on the present change would
+loosen as the learning rate falls, and undo its decay. During the ramp, all own steps have at least the first gain, within the
+bound; this minimum falls to 1 as the ramp ends.
+
+The message then carries the sum of these steps, and is not orthogonalized again. Its gain begins at 1, or at 1.3 in one bit,
+and its bound grows with the square root of the round's length. Tables take no own steps. Own steps need up to 2 more bytes for
+each trained weight, in the same place as the shared model. ``BoundedNesterov(own_gain=None)`` turns them off. Plans with one
+fragment, and ranks that may be left out or lost, have none.
+
+Different data on each machine
+------------------------------
+
+Adam and the orthogonalization normalize each machine's step. If the machines have different data, their changes therefore
+cancel at a point where their gradients do not, and the model stops improving too early. To prevent that, each machine learns
+how its gradient differs from the mean gradient, and subtracts this *control variate* ``c_i`` just before the optimizer's
+update:
+
+```text
+g_i = g_i - c_i                                    in each step, after clipping
+c_i = 0.998 c_i + 0.2 S (m_i - mean_j m_j)         in each round; 0.1 if several layers are corrected
+```
+
+The scale ``S`` turns a message into a gradient. It comes from the mean squares of each gradient's rows and columns, which the
+machines exchange in every fourth round. All machines have the same ``S``, so the variates add up to zero and the mean gradient
+is unchanged. The variates lag behind the model, and momentum would repeat their error. So the outer momentum is lower while
+they are in use, by ``variates_factor``.
+
+* **Only the output layer is corrected**: the head of a language model, or the last linear layer. A network of at most three
+  linear layers is corrected as a whole, and one that trains only LoRA adapters not at all.
+  ``BoundedNesterov(corrected=["*.blocks.11.*"])`` names other parameters, but variates in the hidden layers of a deep network
+  can ruin it. If the correction of a hidden layer outgrows its gradients, a warning names the layer. If the validation loss has
+  risen by then, start from an earlier model, and name only the output layer in ``corrected``.
+* **It switches itself on**, and says so, once a machine's messages keep departing from the mean in the same direction. That
+  takes about 70 steps at the least, and longer for a model with only a few hundred weights. If machines begin together and pull
+  a classifier of 4 to 2,048 classes in opposite directions, the first round is enough, unless the model has fewer than 2,048
+  weights. ``BoundedNesterov(control_variates=True)`` begins at once, and ``False`` forbids it.
+* **From then on it takes 4 more bytes for each corrected weight**, and a copy of the fragment that is traveling. The variates
+  stay in CPU memory if the GPU has no room, or with ``offload=True``.
+* **Machines may come and go.** A newcomer begins with a variate of zero. When the weights of the machines change, their
+  variates are rescaled so that the weighted sum stays zero. If a machine leaves, trains alone or loses its variates in a crash,
+  all begin at zero again. Checkpoints of fixed ranks hold the variates.
+* **With differential privacy**, the scales are computed from gradients that are private already.
+* **Tables and masked weights get no variates**, nor do weights that a hosted run unfreezes later. Sharded models, pipelines,
+  and fixed ranks that may be left out or lost have none at all, and refuse ``control_variates=True``.
+
+Rounds and bits
+---------------
+
+1-bit compression harms sparse updates, such as those of embedding tables, of 16-bit weights and of SGD. If most updates are of
+these kinds, hosted runs stay at 4 bits. Fixed ranks, and any run with ``bits=1``, first spread each update by the random
+rotation of ``DRIVE``. Mixed precision has float32 weights, and is not affected.
+
+With ``link=`` and ``link_step_seconds=``, the rounds follow that virtual clock instead of the real one. Rounds do not adapt on
+a single fixed rank, between sharded nodes or pipelines, in elastic rounds, or with ``pace``. There the model has two fragments,
+and rounds have 8 steps in 4 bits unless you say otherwise.
+"""  # noqa: E501  rows of tables cannot be broken
 
 from __future__ import annotations
 

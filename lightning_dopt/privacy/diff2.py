@@ -32,6 +32,9 @@ class Diff2(Part):
 
     With mini-batches, an estimate also keeps the sampling error of the first gradient: use large ones.
 
+    The budget counts both kinds of message. On least squares it was behind DP-SGD, so try that first. It needs SGD, a
+    ``PoissonSampler`` or all samples in one batch, and on several ranks a ``ReplicaStrategy``.
+
     Args:
         smoothness: Largest change of one sample's gradient for a step of length 1 (Lipschitz constant). Larger changes are clipped.
         noise_multiplier: Standard deviation of the noise on the sum of the changes, relative to ``smoothness`` times the length of

@@ -1,4 +1,16 @@
-"""Whether the sites of a round read one mean instead of all changes, and which of them compute it. No communication."""
+"""Whether the sites of a round read one mean instead of all changes, and which of them compute it. No communication.
+
+Each machine uploads its own change. While the changes of all others are smaller than one mean, it downloads those. From then
+on, the best-connected machine downloads all changes and stores their mean in four bits. The others download only that, which is
+about half a byte for each weight in a round, however many machines there are.
+
+The host's own machine computes the mean if it trains, since nothing that it reads crosses a link. Otherwise the machines with
+the fastest uploads do. If their lines are alike, each computes a slice of the mean. If a machine dies meanwhile, the others
+take its slices over.
+
+If the machines correct for different data, the mean has two more bytes for each corrected weight, since its rounding would add
+up in that correction. These are usually the weights of the last layer. The forecast leaves those bytes out.
+"""
 
 from __future__ import annotations
 

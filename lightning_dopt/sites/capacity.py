@@ -2,6 +2,9 @@
 
 A host's line shows only when it is full. A machine that receives more slowly than it sends shares that line with the others,
 since no common line is slower down than up. Until then the host is taken to be fast enough.
+
+From three machines on, each compares the speed of the run with and without the slowest lines. Nothing is judged if the rounds
+are fixed, or if a message takes less than five seconds.
 """
 
 from __future__ import annotations

@@ -2,6 +2,20 @@
 
 Each record has the largest size that changes have had so far. A schedule that starts again stays below that, a warm-up raises it
 gradually, and whatever the script does on all machines shows in the other offers of the round, the **witnesses**.
+
+| what a machine sends | is far too large at |
+|---|---|
+| a change | 10 times those of the others, if that is also over 3 times the largest so far |
+| a change while it trains alone | 10 times the largest so far, for its number of steps |
+| weights that only it has overwritten | 3 times the shared ones |
+| buffers | 1,000 times those of the others |
+
+The limits are wider in the first two rounds, and after a jump of the learning rate or unfreezing. If a run has only ever had
+one machine, its larger changes are accepted after eight rounds. A machine ends with an error after three changes in a row that
+are not finite, or after 64 resets during which the shared model has not moved.
+
+With three or more machines, none counts for more than ten times the median number of samples. In fixed rounds, a change above
+three times the median of those with the same data is also left out.
 """
 
 from __future__ import annotations

@@ -1,4 +1,26 @@
-"""Snapshots of the anchors, from which sites join, and the deletion of what they make superfluous."""
+"""Snapshots of the anchors, from which sites join, and the deletion of what they make superfluous.
+
+With more than about two million trained weights, machines avoid sending the whole model uncompressed.
+
+| event | what travels | bytes for each weight |
+|---|---|---|
+| a return from an outage | the difference from the shared model | 0.5, or 1 if it ends the run or replaces the model |
+| a join | a fresh snapshot, or the missed rounds if these are smaller | about 2.7, and up to 8 more if the host only serves |
+| the start at a host that only serves | the weights that are not pretrained, during training | 2 |
+| the end | a last snapshot, only if that takes less than a minute | 8 |
+
+Before a snapshot, all machines round the shared weights to 16-bit integers in blocks of 128, and the outer momentum to 4 bits.
+Frozen weights and the final model are not rounded. With fixed rounds, snapshots are exact and take 8 bytes for each weight.
+
+From about 18 million weights on, rounds assume an uplink of 10 Mbit/s until the links are measured. A single machine keeps them
+long for three minutes, so that a second can catch up. If the last changes of a run would take more than three minutes in four
+bits, they keep the bits of the rounds before.
+
+A host also keeps earlier snapshots. After a week it has models of the last hours, of the last days, and of the beginning.
+Keeping them causes no traffic. One model takes up to 8 bytes for each trained weight. If a command has several fits, the budget
+holds for each. A run at a bucket keeps only its two newest snapshots. The small files that list the changes of old rounds take
+disk too. The host compresses them and never deletes them; with ``DOPT_SECRET`` they do not shrink.
+"""
 
 from __future__ import annotations
 

@@ -167,6 +167,15 @@ class PooledStrategy(SlowLinkStrategy):
     It replaces the update of your optimizer, and keeps its learning rate, schedule and weight decay. The rounds are those of
     :class:`SlowLinkStrategy`, also under ``dopt host`` and ``dopt join``.
 
+    These are its limits:
+
+    * It updates the model once in a round, so it warns of a run with fewer than 32 rounds. On fixed ranks, a round that is four
+      times as long is taken only if it halves the time of a step.
+    * A machine that is cut off learns nothing until it returns. On fixed ranks, the gradients of the last, unfinished round are
+      not used.
+    * It refuses sharded weights, gradient masks, and code that overwrites weights in every round. On fixed ranks it also
+      refuses ``pace``, ``leave_out`` and ``on_lost_peer``.
+
     Args:
         sync_every: Optimizer steps per round, at least 1. ``"adaptive"`` follows the link.
         lr: The peak learning rate, in the units of Adam. ``None`` takes that of your optimizer, which must be a variant of Adam.

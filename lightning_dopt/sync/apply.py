@@ -1,4 +1,11 @@
-"""Apply: when the result of a sync is applied to the live tensors, and how it is merged with local progress."""
+"""Apply: when the result of a sync is applied to the live tensors, and how it is merged with local progress.
+
+* ``Delay`` needs an ``Every(n)`` with a longer period. Gradients, buffers and optimizer states need ``Blocking()``; orders
+  other than ``"atc"`` are for parameters.
+* Several syncs in one step run in the plan's order.
+* At the end of training results in flight are applied, with local progress on top; then syncs with ``AtEnd()`` run.
+* Checkpoints contain messages in flight with their result, so a resumed run is exact.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""When: schedules that determine the optimizer steps of a sync."""
+"""When: schedules that determine the optimizer steps of a sync.
+
+* After the last step only syncs with ``AtEnd()`` run, and results in flight are applied. A strategy leaves the mean of all
+  replicas in the module after ``fit``; with a bare engine add ``Sync(when=AtEnd())``.
+* Gradients need ``Every(1)``, and ``QSR``, ``ByBytes``, ``ByRank`` and ``Drifted`` cannot stand inside ``After`` or ``Until``.
+
+If a later phase has an anchor (outer optimizer or compressed changes), its first round is a plain average, because the anchor
+is outdated. ``Sync(After(1000, Every(50)), outer=Nesterov())`` is thus DiLoCo from step 1050 on.
+"""
 
 from __future__ import annotations
 

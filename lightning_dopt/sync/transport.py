@@ -1,4 +1,42 @@
-"""Transports over the complete graph: all-reduce, all-gather, or a mean of chunks in two phases."""
+"""Transports over the complete graph: all-reduce, all-gather, or a mean of chunks in two phases.
+
+``p`` is the size of one message in bytes, ``d`` its number of elements, and ``n`` the world size:
+
+| topology | codec | ``transport`` | bytes sent per rank |
+|---|---|---|---|
+| complete | linear | ``"all_reduce"`` (``LowRank``: two) | ``2 (n - 1) / n p`` |
+| complete | any | ``"all_gather"`` | ``(n - 1) p`` |
+| complete | any | ``"two_phase"``: chunks to their owners, compressed means to all | ``2 (n - 1) / n p`` |
+| sparse | any | to neighbors | ``p`` times the number of receivers |
+
+A gathered codec sends less than uncompressed training only while ``n < 8 d / p``: ``Int8`` below 8 ranks, ``BF16`` below 4. Two
+phases send less with any number of ranks. In them, rank ``j`` averages the ``j``-th chunk of all messages, compresses the mean
+again, and all ranks decode the same bytes, so replicas stay equal. With 2 ranks it gains nothing.
+
+``transport="auto"``, the default, sums linear messages by an all-reduce, and usually gathers all others. It considers two
+phases only if the codec is unbiased, or is inside ``ErrorFeedback``, ``EF21``, ``EControl`` or ``DGC``:
+
+* If you have described the link, as with ``ReplicaStrategy(link=Link(mbit=100, ms=10))``, it takes the faster transport. The
+  time of encoding is not counted.
+* Otherwise it takes two phases if gathering would send more than both two phases and an uncompressed all-reduce.
+
+``dopt describe METHOD --mbit 100 --ms 10``, ``forecast(...).transports`` and ``.reasons`` show the choice.
+
+Two phases
+----------
+
+Effects of the second compression of ``transport="two_phase"``:
+
+* In ``ErrorFeedback``, ``EF21``, ``EControl`` and ``DGC`` the owner of a chunk keeps the error and adds it to the next mean
+  (``1 / n`` of a copy, in checkpoints). ``EF21`` is then EF21-BC.
+* Unbiased codecs without a memory stay unbiased, with the variance of two compressions. Others, such as ``Sign()``, get a
+  second bias. ``MajorityVote()`` stays exact: its results travel in 1.6 bits, which can also express a tie.
+* Sparse codecs lose more than quantizers. With ``TopK(0.01)`` on ``n`` ranks, up to ``n`` % of the mean's elements are not
+  zero, and the second compression keeps only 1 %.
+* ``LowRank`` and other codecs per tensor get whole tensors, so one large tensor can make one rank send nearly everything.
+
+Summed messages have the dtype of the tensors, at least float32: ``Identity()`` sends 8 bytes for a float64 element.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,51 @@
-"""What: selects the tensors of a sync."""
+"""What: selects the tensors of a sync.
+
+Frozen parameters are never sent, and tied ones once. Parameters that no sync selects stay local; only the consensus model of
+validation and checkpoints averages them.
+
+Optimizer states
+----------------
+
+``Sync(Every(4), "optimizer.exp_avg")`` selects a state by its name in ``optimizer.state[p]``, and averages it uncompressed and
+without delay, from the first optimizer step on. Average only states with one element per parameter element, not Adam's
+``step``.
+
+Tracker
+-------
+
+A tracker is a tensor per parameter that a correction keeps and the ranks mix: ``LocalTracking``, ``RobustTracking`` and
+``ConjugateGradient`` need one. A sync of the tracker is refused without such a correction. A lossy codec needs
+``Difference(...)`` there; a delay is refused.
+
+Buffers
+-------
+
+Buffers such as BatchNorm statistics are averaged with the plan's **first sync of parameters or gradients**, uncompressed,
+unless the plan has a sync of ``"buffers"``.
+
+* Only floating point buffers in the ``state_dict`` are averaged, not integers (``num_batches_tracked``) or buffers with
+  ``persistent=False``.
+* A value that your code assigns to a buffer during a validation, such as a threshold, stays. As under DDP, all ranks take that
+  of the first one.
+* ``running_var`` next to a ``running_mean`` is combined by the law of total variance: ``E[var] + E[mean^2] - E[mean]^2``.
+* ``ReplicaStrategy(..., buffers="local")`` never averages them during training. The consensus model has their average in any
+  case.
+
+Running statistics are always sent. For other buffers, fixed ranks compare hashes, and send a buffer from the time when it first
+differs. So large constants and moving averages of equal weights are not sent. Where replicas differ, a buffer that resembles a
+weight matrix is not sent while it differs less than twice as much as that matrix has.
+
+| plan | ranks compare |
+|---|---|
+| a mean of all ranks in every step, as in ``compressed_ddp`` | before each forward pass, so that training reads equal buffers as under DDP |
+| a mean of all ranks in rounds, as in ``slow_link`` | whenever buffers are due |
+| gossip between neighbors | in rounds 1, 2, 4, 8 and 16, and in every 32nd |
+| means within groups or machines, drawn clients, and ranks that may be lost or left out | never: all buffers are sent |
+
+On GPUs, the comparison before a forward pass is read one step later. So a large buffer that begins to change after the first
+step differs in one forward pass. If a plain loop changes buffers between its steps, call ``run.before_step()`` before the
+forward pass. Otherwise they are averaged only after the step.
+"""  # noqa: E501  rows of tables cannot be broken
 
 from __future__ import annotations
 

@@ -1,4 +1,84 @@
-"""Communication graphs with their mixing matrices, and tools to analyze and draw them."""
+"""Communication graphs with their mixing matrices, and tools to analyze and draw them.
+
+Choose a topology
+-----------------
+
+| you want | take |
+|---|---|
+| few messages and fast agreement | ``OnePeerExponential()``, the default of gossip |
+| the exact mean after a few rounds with one neighbor each, any world size | ``BaseGraph()`` |
+| random partners, any world size | ``RandomPairs()`` |
+| a symmetric matrix (exact diffusion) | ``Ring``, ``Torus``, ``Hypercube``, ``OnePeerHypercube`` |
+| a fixed topology (EXTRA, ``Chebyshev``, ``Averaged``, least memory with ``Difference``) | any static one |
+| a tree (``RelaySum``) | ``Tree``, ``Chain``, ``Star`` |
+| one-way links with unaware receivers | ``Directed(links)`` with ``PushSum`` |
+| machines with fast links inside | any of these with ``within="auto"`` |
+| each link used with probability ``p`` | ``Thinned(topology, p)`` |
+| federated clients, a sample per round | ``Sample(fraction, counts)`` |
+| parts of a model shared by some ranks | ``Groups(members)`` |
+| models that travel from rank to rank | ``Permute()`` |
+
+Mixing matrix
+-------------
+
+A topology is a matrix seen from the receiver: ``x_i <- sum_j W[i, j] x_j``. Each rank computes its own row,
+``row(n, rank, step)``. ``summary`` returns a ``TopologySummary`` with degree, messages and spectral gap. On the command line:
+``dopt topology torus -n 16 --plot torus.svg``.
+
+Undirected topologies take a ``WeightRule`` as ``weights=``, and directed ones a ``Sharing``. ``UndirectedGraph`` and ``Directed``
+explain them.
+
+``Lazy(topology)`` is ``(I + W) / 2`` of any topology: no negative eigenvalues (see ``lambda_min``), and down to half of the
+spectral gap.
+
+Custom graphs
+-------------
+
+| from | class |
+|---|---|
+| lists of neighbors, networkx | ``FromAdjacency(links)``, ``FromAdjacency.from_networkx(graph)`` |
+| one-way links, networkx | ``Directed(links)``, ``Directed.from_networkx(graph)`` |
+| a mixing matrix | ``FromMatrix(entries)`` |
+| a file with a matrix or a list of edges | ``FromFile(path)``; ``dopt topology FILE`` shows its properties |
+| code | a subclass of ``Topology`` |
+
+A mixing matrix needs rows that sum to one, a positive diagonal, and a path between all ranks. ``check_matrix`` returns a
+``MatrixCheck``.
+
+In YAML: ``{class_path: lightning_dopt.topology.FromMatrix, init_args: {entries: [[0.5, 0.5], [0.5, 0.5]]}}``.
+
+``draw(topology, n, "graph.svg")`` writes an image (``.png`` or ``.svg``, one panel per round); it needs matplotlib.
+
+Properties that methods need
+----------------------------
+
+A plan checks four properties of its topology before training:
+
+| property | meaning | needed by |
+|---|---|---|
+| ``row_stochastic(n)`` | rows sum to one: equal replicas stay equal | all but push-sum |
+| ``column_stochastic(n)`` | columns sum to one: the sum over the ranks is kept | push-sum; tracking and ``Difference`` over changing topologies |
+| ``doubly_stochastic(n)`` | both: mixing ends in the plain mean | |
+| ``reversible(n)`` | ``lambda_i W_ij = lambda_j W_ji`` with stationary weights ``lambda`` | exact diffusion, EXTRA, ``Chebyshev``, lost neighbors |
+
+If columns do not sum to one, mixing keeps the mean weighted by ``stationary(n)``; the consensus model is this mean
+(``Plan.means(n)``).
+
+``step`` in ``row(n, rank, step)`` is the number of the round, from 0. A single round may leave some ranks as far apart as
+before, so look at the ``product`` (a ``Product``) of a period. Its ``consensus_rate`` is the worst-case factor on the distance
+between replicas.
+
+```python
+from lightning_dopt.topology import BaseGraph, Complete, OnePeerExponential, RandomPairs, Switch, product
+
+assert product(BaseGraph(), 25).exact  # nine rounds with one partner each
+assert product(OnePeerExponential(peers=2), 9).exact
+late = Switch([(900, RandomPairs()), (None, Complete())])  # one exact mean at the end
+assert late.neighbors(8, 0, step=900) == [1, 2, 3, 4, 5, 6, 7]
+```
+
+``names()`` lists those without required arguments; ``by_name("ring")`` makes one.
+"""  # noqa: E501  rows of tables cannot be broken
 
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.custom import FromAdjacency, FromMatrix

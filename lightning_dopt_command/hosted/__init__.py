@@ -1,4 +1,29 @@
-"""``dopt host`` and ``dopt join``: run a command as one machine of a run. Imports no torch."""
+"""``dopt host`` and ``dopt join``: run a command as one machine of a run. Imports no torch.
+
+The command gets these variables:
+
+| the command's variable | value |
+|---|---|
+| ``DOPT_STORE`` | ``dopt://HOST:PORT``, or the address of the bucket |
+| ``DOPT_INVITATION`` | the invitation |
+| ``DOPT_SITE``, ``DOPT_DIR`` | the machine's name, and the absolute path of its folder |
+| ``DOPT_ALLOW_CHANGES``, ``DOPT_LOCAL_FITS``, ``DOPT_SAME_DATA``, ``DOPT_LOCKSTEP`` | ``1`` with the flag of that name |
+| ``DOPT_WEIGHT`` | the value of ``--weight`` |
+| ``DOPT_STARTED`` | the time at which the launcher started |
+
+Besides locks and notes for the next start, the folder of a machine has these entries:
+
+| entry | holds |
+|---|---|
+| ``machine.json`` | the machine's name, and its invitation or bucket |
+| ``own/`` | its own copy of the model, saved at the end and at most once a minute before |
+| ``restart/`` | the checkpoint for a restart, which ``DOPT_SECRET`` does not encrypt |
+| ``runs/0002/`` and so on | ``own/`` and ``restart/`` of later fits |
+| ``copied/`` | the earlier state, if this is a copy of a running machine's folder. The copy takes a new name |
+| ``ranks/`` | the checkpoints of fixed ranks |
+| ``invitation``, ``identity.pem`` | the host's invitation, and its key, certificate and secret |
+| ``objects/`` | the host's store for all fits. ``packed-rounds/`` in it has the records of old rounds, compressed |
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 # Two sites of two processes: mean gradients inside a site in every step, DiLoCo between the sites every 30 steps.
 # Command:   dopt fit -c recipes/llm/two_sites.yaml
-#            for two machines with 8 devices each, see docs/guides/clusters.md
+#            for two machines with 8 devices each, see docs/guides/add_to_project.md
 # Hardware:  CPU, 4 processes of 1 thread each, on two busy cores
 # Wall clock: not measured; a token should take about as long as in diloco.yaml, which runs for 2 min
 # Expected:  not measured; val/loss near that of diloco.yaml after as many steps

@@ -1,4 +1,11 @@
-"""Eight public projects of different fields, trained with DDP and with one changed line: ``make projects``."""
+"""Eight public projects of different fields, trained with DDP and with one changed line: ``make projects``.
+
+Five of them also save and load their models in their own ways, and the loaded model must answer as the trained one. These are
+single short runs, with one learning rate for all strategies, so they show that it works and rank nothing.
+
+scvi-tools shares the data between processes only if the strategy's name contains "ddp" or it is an object, so give it
+``dopt.GossipStrategy()``, not ``"gossip"``.
+"""
 
 from __future__ import annotations
 

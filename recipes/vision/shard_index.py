@@ -1,4 +1,12 @@
-"""Read a shard once, and keep the place, the class and the kind of each image. Training then reads them in any order."""
+"""Read a shard once, and keep the place, the class and the kind of each image. Training then reads them in any order.
+
+* disk: Compressed shards, which most parquet files are, are copied into the cache once, wherever they lie. The size is printed
+  and checked against the free disk first.
+* memory: It grows with the number of images, and not with their size (measured in the stored result ``image_shards``).
+* resume: The run continues at its place, with the same augmentations. Only hosted runs and pipelines load the earlier batches
+  of the epoch again, and drop them.
+* predictions: A row names the shard, the row in it, and the sample's key or file name.
+"""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.gpu.page import PAGE, page
+from benchmarks.gpu.page import PAGE, RESULTS, page
 from tests.support.forked import run
 
 ROOT = Path(__file__).parents[2]
@@ -26,8 +26,7 @@ def test_it_passes_in_small(tmp_path: Path) -> None:
 
 
 def test_the_page_says_what_was_measured() -> None:
-    found = PAGE.with_suffix(".json")
-    assert PAGE.read_text() == page(json.loads(found.read_text()) if found.exists() else None)
+    assert PAGE.read_text() == page(json.loads(RESULTS.read_text()) if RESULTS.exists() else None)
 
 
 def test_a_page_with_numbers() -> None:

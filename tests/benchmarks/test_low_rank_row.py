@@ -11,7 +11,7 @@ from lightning_dopt.lowrank.convert import conversions
 from tests.support.trainer_tools import trainer
 
 README = (tables.DOCS.parent / "README.md").read_text()
-(ROW,) = [line for line in README.splitlines() if line.startswith("| [Low rank]")]
+(ROW,) = [line for line in README.splitlines() if line.startswith("| Low rank |")]
 
 
 @pytest.mark.slow

@@ -136,9 +136,3 @@ def test_the_closed_form_gives_the_steps_of_the_forecast(method, capsys, monkeyp
     assert large_runs.LEFT_OUT in by_formula
     assert large_runs.LEFT_OUT not in followed
     assert re.search("syncs per step.*", by_formula)[0] in followed
-
-
-def test_the_manual_states_the_limits():
-    page = (Path(__file__).parents[2] / "docs/reference/files.md").read_text()
-    stated = {name: int(value.replace(",", "")) for name, value in re.findall(r"\| `([A-Z_]+)` \| ([\d,]+) \|", page)}
-    assert stated == {name: getattr(limits, name) for name in limits.__all__ if name.isupper()}

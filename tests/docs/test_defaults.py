@@ -42,7 +42,7 @@ def test_the_command_covers_the_tables_that_name_the_default_and_a_loss():
 
 def test_only_the_changelog_names_the_earlier_rule():
     naming = [page.name for page in tables.pages() if "ScaledNesterov" in page.read_text()]
-    assert naming == ["CHANGELOG-before-0.5.md"]
+    assert naming == ["CHANGELOG.md"]
 
 
 def test_the_command_keeps_baselines_and_continues_after_a_failure(tmp_path, monkeypatch):

@@ -30,6 +30,13 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 PAGES = sorted(DOCS.rglob("*.md"))
 README = ROOT / "README.md"
+LAUNCHERS = ROOT / "recipes" / "clusters" / "README.md"
+READMES = [
+    LAUNCHERS,
+    *(ROOT / name / "README.md" for name in ("recipes", "tests/contracts", "lightning_dopt/_earlier")),
+]
+SHOWN = [path for page in PAGES for path, _ in hooks.DOCSTRING.findall(page.read_text())]
+"""The modules with docstrings that are sections of the site."""
 SITE = yaml.safe_load((ROOT / "mkdocs.yml").read_text())
 FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 COMMIT = re.compile(r"\b(?=\d*[a-f]\d*[a-f])(?=[a-f]*\d[a-f]*\d)[0-9a-f]{7}\b")
@@ -51,7 +58,16 @@ def prose(page: Path) -> str:
 @each_page
 def test_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    text = page.read_text()
+    run_blocks(page.read_text(), page)
+
+
+@pytest.mark.parametrize("module", SHOWN)
+def test_blocks_of_docstrings_run(module: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    run_blocks(hooks.docstring(module), ROOT / module)
+
+
+def run_blocks(text: str, page: Path) -> None:
     names: dict[str, Any] = {"__name__": f"docs.{page.stem}"}
     for block in FENCE.finditer(text):
         if block[1].strip() == "python":
@@ -60,9 +76,9 @@ def test_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
             exec(compile(above + block[2], str(page), "exec", dont_inherit=True), names)
 
 
-@each_page
+@pytest.mark.parametrize("page", [*PAGES, LAUNCHERS], ids=short)
 def test_blocks_that_do_not_run_are_python(page: Path) -> None:
-    for block in FENCE.finditer(page.read_text()):
+    for block in FENCE.finditer(hooks.with_docstrings(page.read_text())):
         assert block[1].strip() in ("", "python", "python no-run", "sh", "text", "yaml")
         if block[1].strip() == "python no-run":
             compile(block[2], str(page), "exec")
@@ -82,9 +98,7 @@ def tables(page: Path) -> dict[str, list[str]]:
     return found
 
 
-REFUSALS = tables(DOCS / "reference" / "refusals.md")
-for _heading, _rows in tables(Path(__file__).with_name("more_refusals.md")).items():
-    REFUSALS[_heading] += _rows
+REFUSALS = tables(Path(__file__).with_name("refusals.md"))
 
 
 def make(code: str) -> Plan:
@@ -122,7 +136,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", head.lower()).strip().replace(" ", "-") for head in heads}
 
 
-@pytest.mark.parametrize("page", [*PAGES, *ROOT.glob("*.md"), ROOT / "recipes" / "README.md"], ids=short)
+@pytest.mark.parametrize("page", [*PAGES, *ROOT.glob("*.md"), *READMES], ids=short)
 def test_links_lead_somewhere(page: Path) -> None:
     for target in re.findall(r"\]\(([^)\s]+)\)", prose(page)):
         if target.startswith("https://"):
@@ -155,13 +169,25 @@ def test_old_addresses_lead_to_pages() -> None:
     (redirects,) = [plugin["redirects"]["redirect_maps"] for plugin in SITE["plugins"] if "redirects" in plugin]
     for old, new in redirects.items():
         assert not (DOCS / old).exists()
-        assert DOCS / new in PAGES
+        file, _, anchor = new.partition("#")
+        assert DOCS / file in PAGES
+        assert not anchor or anchor in anchors(DOCS / file), new
 
 
-def test_the_table_of_strategies_names_registered_ones() -> None:
+def test_the_manual_can_be_read_whole() -> None:
+    """To make room, move or delete a whole section. Never shorten sentences for it."""
+    assert len(PAGES) + len(list(DOCS.glob("notebooks/*.ipynb"))) <= 65
+    assert sum(len(page.read_text().split()) for page in PAGES) <= 75_000
+    assert len(list(DOCS.glob("measurements/*.md"))) <= 6
+
+
+def test_all_lists_have_the_advised_strategies() -> None:
     rows = (DOCS / "guides" / "choose.md").read_text().partition("| situation |")[2].partition("\n\n")[0]
     names = re.findall(r'`"(\w+)"`', rows)
+    assert len(rows.splitlines()[2:]) <= 6
     assert names[0] == "slow_link"
+    for text in (rows, README.read_text(), lightning_dopt.__doc__, (DOCS / "reference" / "api.md").read_text()):
+        assert {"slow_link", "adaptive_ddp", "fast_gossip"} <= set(re.findall(r'"(\w+)"`', text))
     assert set(names) <= set(StrategyRegistry.available_strategies())
 
 
@@ -177,7 +203,7 @@ def test_users_meet_no_commit_as_a_version() -> None:
 
 
 def test_each_release_has_a_date_and_begins_with_whom_its_corrections_affect() -> None:
-    releases = [each for page in ROOT.glob("CHANGELOG*.md") for each in page.read_text().split("\n## ")[1:]]
+    releases = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1:]
     assert releases
     for release in releases:
         if release.startswith("Unreleased"):
@@ -230,7 +256,8 @@ def test_every_public_name_is_explained() -> None:
     """On a reference page, or in code on another page, since some names are ordinary words."""
     code = []
     for page in PAGES:
-        code += [block[2] for block in FENCE.finditer(page.read_text())] + re.findall(r"`([^`\n]+)`", prose(page))
+        text = hooks.with_docstrings(page.read_text())
+        code += [block[2] for block in FENCE.finditer(text)] + re.findall(r"`([^`\n]+)`", FENCE.sub("", text))
     words = set(re.findall(r"\w+", " ".join(code)))
     missing = sorted(public() - words - on_reference_pages() - {"annotations"})
     assert not missing, f"no page under docs/ mentions {', '.join(missing)}"
@@ -255,13 +282,20 @@ def test_the_reference_has_the_help_of_every_command() -> None:
         assert f"usage: dopt {name}" in page.split(f"## `dopt {name}`")[1].split("\n## ")[0]
 
 
+def test_the_site_lists_the_options_of_recipes_and_all_strategies() -> None:
+    assert "--model.lora_alpha" in hooks.on_page_markdown((DOCS / "guides" / "finetune_llm.md").read_text())
+    names = re.findall(r"^\| `(\w+)` \|", hooks.on_page_markdown(hooks.STRATEGIES), re.MULTILINE)
+    assert {"slow_link", "pooled", "planned", "fedavg"} <= set(names)
+    assert "ddp" not in names
+
+
 def test_units_stay_with_their_numbers_but_code_is_copied_as_typed() -> None:
     html = hooks.on_page_content("<p>5 ms, 2 steps, <code>--ms</code></p><pre><code>wait 5 ms</code></pre>")
     assert html == '<p>5&nbsp;ms, 2 steps, <code class="word">--ms</code></p><pre><code>wait 5 ms</code></pre>'
 
 
 def test_every_recipe_is_among_the_examples() -> None:
-    examples = (DOCS / "reference" / "recipes.md").read_text()
+    examples = hooks.on_page_markdown((DOCS / "reference" / "recipes.md").read_text())
     recipes = ROOT / "recipes"
     names = [path.stem for path in recipes.rglob("*.yaml")]
     names += [path.parent.name for path in recipes.rglob("__main__.py")]

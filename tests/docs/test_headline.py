@@ -1,4 +1,4 @@
-"""The headline of the README and of the manual is the result of ``make headline``."""
+"""The manual's comparison of two hosted machines with one is the result of ``make headline``."""
 
 import asyncio
 import json
@@ -8,18 +8,27 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks import headline
+from benchmarks import headline, tables
 from recipes import demo
 from recipes._common.demo_link import Direction
 from recipes._common.demo_machines import Training
 from tests.support.virtual_store import run_virtually
 
 
-@pytest.mark.parametrize("page", [*headline.PAGES, headline.METHOD], ids=["README", "index", "method"])
-def test_the_headline_is_not_stale(page):
+def test_the_headline_is_not_stale():
     result = json.loads(headline.RESULT.read_text())
     assert result["command"] == "make headline"
-    assert headline.filled(page, result) == page.read_text(), "run python -m benchmarks.headline --redraw"
+    assert headline.filled(result) == headline.PAGE.read_text(), "run python -m benchmarks.headline --redraw"
+
+
+def test_the_ranges_of_the_readme_are_those_of_the_stored_table():
+    stored = {row[0]: row[-2:] for row in tables.table("same_loss_tables/times").rows}
+    section = (tables.DOCS.parent / "README.md").read_text().partition("## How much faster")[2].partition("\n## ")[0]
+    rows = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")][1:]
+    assert rows
+    for name, *ranges in rows:
+        times = [sorted(cell.split(" / "), key=float) for cell in stored[name]]
+        assert ranges == [f"{each[0]} to {each[-1]}" for each in times]
 
 
 def test_table_sentence_and_plot_have_the_same_figures():
@@ -32,12 +41,11 @@ def test_table_sentence_and_plot_have_the_same_figures():
     lucky, unlucky = (replace(found, hosted=Training(300, seconds, 1.8)) for seconds in (15.0, 50.0))
     runs = json.loads(json.dumps([asdict(each) for each in (lucky, unlucky, found)]))
     result = {"command": "make headline", "cores": 2, "python": "3.11", "runs": runs}
-    for page in headline.PAGES:
-        text = headline.filled(page, result)
-        assert "in 30 s. For the same loss, one machine needs 80 s, or more than 45 s with our outer step" in text
-        assert "median of 3 runs, in which two machines were 0.90 to 3.00 times as fast" in text
-        assert "| one machine | 1.80 | 80 s |" in text
-        assert "| two machines with DDP | 1.90 | at least 400 s | 1,000 MB |" in text
+    text = headline.filled(result)
+    assert "in 30 s. For the same loss, one machine needs 80 s, or more than 45 s with our outer step" in text
+    assert "median of 3 runs, in which two machines were 0.90 to 3.00 times as fast" in text
+    assert "| one machine | 1.80 | 80 s |" in text
+    assert "| two machines with DDP | 1.90 | at least 400 s | 1,000 MB |" in text
     ends = [line.get_xydata()[-1].tolist() for line in headline.plot(result).axes[0].lines[:3]]
     assert ends == [[100, 1.7], [45, 1.85], [30, 1.8]]
 

@@ -6,13 +6,13 @@ import inspect
 import math
 import re
 import warnings
-from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 
 import lightning_dopt
+from docs import hooks
 from lightning_dopt import (
     Until,
     compress,
@@ -22,13 +22,10 @@ from lightning_dopt import (
 from lightning_dopt.engine.forecast import forecast
 from tests.support.problems import reaches
 
-ROOT = Path(__file__).parents[2]
-DOCS = ROOT / "docs"
-
 
 def method_rows() -> dict[str, dict[str, str]]:
     """The tables of all methods as one, by method and column."""
-    part = (DOCS / "reference" / "plans.md").read_text()
+    part = hooks.docstring("lightning_dopt/plans/__init__.py").partition("### Bytes and memory")[0]
     rows: dict[str, dict[str, str]] = {}
     for table in re.findall(r"(?:^\|.*\n)+", part, re.MULTILINE):
         lines = [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()]

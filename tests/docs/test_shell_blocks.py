@@ -13,8 +13,7 @@ from tests.support.versions import QUANTIZES, SPLIT_MODELS
 
 def marked(page):
     downloads = "vision/finetune" in "".join(BLOCK.findall(page.read_text()))
-    splits = page.stem == "finetune_split"
-    return pytest.param(page, id=page.stem, marks=[pytest.mark.pretrained] * downloads + [SPLIT_MODELS] * splits)
+    return pytest.param(page, id=page.stem, marks=[pytest.mark.pretrained] * downloads)
 
 
 @pytest.fixture
@@ -33,8 +32,13 @@ def test_blocks_run_as_typed(page):
     for block in blocks:
         if "--model.quantize" in block and QUANTIZES.args[0]:  # refused with this transformers; see `make oldest-qlora`
             continue
+        if "llm/finetune_split" in block and SPLIT_MODELS.args[0]:
+            continue
         if "--trainer.num_nodes" in block or "torchrun" in block:  # another run, not the earlier one resumed
             shutil.rmtree("runs", ignore_errors=True)
+        if "dopt host" in block:  # another run, with another export
+            for folder in ("dopt_run", "my_model"):
+                shutil.rmtree(folder, ignore_errors=True)
         for job in jobs(block, page):
             run(job)
     if page == HOSTED:

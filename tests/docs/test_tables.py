@@ -20,7 +20,7 @@ def test_no_table_is_stale(page):
 
 @pytest.mark.parametrize("page", sorted(tables.DOCS.glob("measurements/*.md")), ids=lambda page: page.stem)
 def test_no_measurement_is_typed_into_its_page(page):
-    if page.stem not in ("index", "gpu"):  # a list of pages; written by `make gpu` from its own file
+    if page.stem != "index":  # it has a list of pages, and what `make headline` and `make gpu` write
         assert "\n|" not in tables.MARKED.sub("", page.read_text())
 
 
@@ -29,8 +29,8 @@ def test_each_verdict_leads_to_its_figures():
     verdicts = [line.split(" | ")[-1] for line in page.splitlines() if line.startswith("| ")]
     assert len(verdicts) > 70
     for verdict in set(verdicts) - {"verdict |"}:
-        stored = [tables.table(name) for name in re.findall(r"`(\w+/\w+|gradient_coding|grass)`", verdict)]
-        assert stored or "](measurements/" in verdict or "#measurements)" in verdict, verdict
+        stored = [tables.table(name) for name in re.findall(r"`([\w/]+)`(?=[,)])", verdict)]
+        assert stored or "](measurements/" in verdict, verdict
 
 
 def test_each_result_that_a_page_names_is_stored_with_its_method():

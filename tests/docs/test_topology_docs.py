@@ -27,7 +27,7 @@ def test_the_table_has_a_row_per_name_and_a_cell_per_size() -> None:
 
 @pytest.mark.slow
 def test_the_page_is_filled() -> None:
-    page = (DOCS / "reference" / "topologies.md").read_text()
+    page = (DOCS / "reference" / "api_components.md").read_text()
     assert page.count(hooks.TABLE) == page.count(hooks.PICTURES) == 1
     found = hooks.on_page_markdown(page)
     assert hooks.TABLE not in found

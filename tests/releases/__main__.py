@@ -1,7 +1,7 @@
 """``python -m tests.releases names|upgrading|freeze|sites|hosted|scripts|others``, from the root of the repository.
 
 names       add new public names and parameters to public_names.json; nothing is changed or removed
-upgrading   write the tables of docs/reference/earlier_names.md
+upgrading   write the tables of lightning_dopt/_earlier/README.md
 freeze N    write the frozen files of format N that do not exist yet, with the installed package
 sites       write the frozen run of sites, if it does not exist yet
 hosted      the same for the frozen hosted run

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import lightning_dopt
+from docs import hooks
 from lightning_dopt._earlier import table
 
 FILE = Path(__file__).with_name("public_names.json")
@@ -46,7 +47,7 @@ def _is_ours(thing):
 
 def public():
     """The names in ``__all__`` of the package and its packages, and the methods of these classes that the docs name."""
-    pages = " ".join(page.read_text() for page in DOCS.rglob("*.md") if page.stem != "upgrading")
+    pages = " ".join(hooks.with_docstrings(page.read_text()) for page in DOCS.rglob("*.md") if page.stem != "upgrading")
     named = set(re.findall(r"(?:\.|def |`)([a-z]\w*)[(`]", pages))
     packages = [m.name for m in pkgutil.iter_modules(lightning_dopt.__path__) if m.ispkg and m.name[0] != "_"]
     packages = sorted({*packages, *table.PACKAGES} - NOT_PUBLIC)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from lightning_dopt._earlier import table
 
-PAGE = Path(__file__).parents[2] / "docs" / "reference" / "earlier_names.md"
+PAGE = Path(__file__).parents[2] / "lightning_dopt" / "_earlier" / "README.md"
 MARK = "<!-- Written by `python -m tests.releases upgrading` from here on. -->\n"
 
 

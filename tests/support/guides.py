@@ -8,8 +8,9 @@ from pathlib import Path
 from tests.support.repository import ROOT
 
 _LINKS = re.findall(r"\((docs/(?:guides/\w+|install|tutorial)\.md)", (ROOT / "README.md").read_text())
-LINKED = sorted({ROOT / link for link in _LINKS})
-"""The guides that the README links."""
+_NEXT = ("clusters", "compare_methods", "hosted_scripts", "lightning_cli", "upgrading")
+LINKED = sorted({ROOT / link for link in _LINKS} | {ROOT / "docs" / "guides" / f"{name}.md" for name in _NEXT})
+"""The guides that the README links, and those that most readers open next."""
 
 _FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _QUOTED_OUTPUT = re.compile(r"^<!-- output: \w+ -->\n+```text\n.*?^```$", re.MULTILINE | re.DOTALL)

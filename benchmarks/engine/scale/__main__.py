@@ -8,7 +8,7 @@ loss        the loss of a small GPT with state in bfloat16 or divided inside sit
 default     device memory and bytes of slow_link without options when memory is short
 precision   the loss of a fine-tune with weights in bfloat16, and with the compressed final mean
 
-Results are merged into docs/_data/results/scale.json, from which `python -m benchmarks.tables` draws the table of `cost`.
+Results are merged into docs/_data/results/scale.json, and `python -m benchmarks.tables --show memory` prints those of `cost`.
 """
 
 from __future__ import annotations

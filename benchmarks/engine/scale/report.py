@@ -1,4 +1,4 @@
-"""The table of ``docs/measurements/memory.md``, from the stored results."""
+"""The table ``memory``, from the stored results."""
 
 from __future__ import annotations
 
@@ -42,7 +42,20 @@ def _cell(value: float | None, digits: int = 1) -> str | None:
 
 
 def cost() -> Table:
-    """Resident memory and checkpoints at 10 million parameters."""
+    """Resident memory and checkpoints at 10 million parameters.
+
+    Memory and checkpoints are in copies of the weights. Two ranks train a model of ten million parameters on four tokens, with
+    fused AdamW. Weights, gradients and moments are four copies. The interpreter and the allocator add one and a half to three
+    copies to every row, and move a peak by about one copy from run to run.
+
+    The columns have the peak resident memory of the larger rank in training, after a validation, after a save, and in a new
+    process that resumes. The checkpoint is all files of both ranks on one disk.
+
+    The main file of a checkpoint holds three copies: the weights and Adam's two moments. The files of the ranks add only the
+    tensors that differ from these. DiLoCo adds rank 1's two moments and the outer momentum, and ``Int8`` adds a residual for
+    each rank. A checkpoint in the middle of a round also holds each replica and the shared model. With ``slow_link`` that is
+    always so.
+    """
     results = _part("cost/10")
     figures = ["training", "validating", "saving", "resuming", "disk"]
     rows = [[NAMES[m], *(_cell(results[m][name]) for name in figures)] for m in NAMES if m in results]

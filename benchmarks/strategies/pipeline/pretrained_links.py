@@ -87,7 +87,17 @@ def train(method: Method, rows: Tensor, seed: int) -> dict[str, float]:
 
 
 def table() -> tables.Table:
-    """Return the table of the stored results."""
+    """The loss of a pretrained model with each link, from the stored results.
+
+    SmolLM2-135M-Instruct trains LoRA adapters of rank 8 in two stages, on batches of four times 32 tokens of the example chats.
+    A run ends once it has sent the bytes of the second row, unless it says "equal steps". Clapping (``p = 0.5``) and AQ-SGD use
+    ``Int4()``. All runs have the recipe's learning rate, untuned, and are validated without a link.
+
+    The second row is the default of ``llm/finetune_split``, because it matches uncompressed training on the same data. Four
+    bits both ways learn less from the same data. At equal bytes they win, followed by Clapping-FC, since they take more steps
+    while the loss still falls fast. So they can pay if the link is the limit and data are plentiful. Clapping-FU and AQ-SGD
+    spend their bytes on the first visit of each batch. These runs are short, and longer ones may rank differently.
+    """
     runs = tables.stored(RESULT.stem)
     exact = next(iter(runs.values()))["loss"]
     rows = [

@@ -18,7 +18,7 @@ MODERATE = 0.5
 def rounds_needed(momentum: float) -> int:
     """Return the fewest rounds that suit an outer momentum: 4 for 0.5, 100 for 0.9.
 
-    A rule of thumb that fits ``docs/measurements/local_updates.md``: momentum 0.9 was worse than none with 12, 50 and 80
+    A rule of thumb that fits the stored result ``outer_momentum``: momentum 0.9 was worse than none with 12, 50 and 80
     rounds, and 0.5 was better than none with as few as 12. Momentum remembers ``1 / (1 - momentum)`` rounds and lengthens steps by
     the same factor.
     """

@@ -1,4 +1,9 @@
-"""The copies of the weights that some optimizers keep in their state, and which must follow a sync."""
+"""The copies of the weights that some optimizers keep in their state, and which must follow a sync.
+
+The copies of schedule-free optimizers, MADGRAD and timm's Lookahead are known by name. Any other, such as master weights, is
+recognized at the first sync after it appears. Most of the weights with that state must be within a tenth of their standard
+deviation of it, and each single tensor must be close to its own weights. Scalars and constant vectors count as no evidence.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,25 @@
-"""Run a plan along the steps that a module with manual optimization really takes."""
+"""Run a plan along the steps that a module with manual optimization really takes.
+
+Which steps count
+-----------------
+
+The strategy sees each call of ``step``, with or without Lightning's wrapper. With several optimizers, one of them counts the
+steps of a round; ``clock=k`` selects it by its position in ``configure_optimizers``. A batch without a step of that optimizer
+also counts in these cases:
+
+| the batch has | it counts |
+|---|---|
+| a step of another optimizer, as in a second phase | at once if the counting optimizer stepped in the first two batches, and otherwise after eight such batches |
+| an update by hand, or by an optimizer that the Trainer does not have | at once |
+| no update, because this replica has left its step out | if the counting optimizer stepped in the first two batches and the module does not accumulate, or if the gradients are cleared by the end of ``training_step`` |
+
+The last rule lets one machine skip a bad batch while the others continue. If the Trainer stops or saves by steps,
+``global_step`` then counts the skipped step too, as it does one that loss scaling skips. Any other step that only some replicas
+take puts the ranks out of step. That includes all skipped steps under plans with corrections.
+
+Gossip that averages before or during the step (``order="cta"`` or ``"awc"``) allows only one step of the counting optimizer in
+each ``training_step``.
+"""  # noqa: E501  rows of tables cannot be broken
 
 from __future__ import annotations
 

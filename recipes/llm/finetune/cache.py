@@ -1,4 +1,14 @@
-"""Keep tokenized files between runs, by their content and by all else that decides their tokens."""
+"""Keep tokenized files between runs, by their content and by all else that decides their tokens.
+
+* Only its owner can read an entry. Files below 1 MB in all, and those of a private run, are not kept by default, and are
+  tokenized into ``TMPDIR``.
+* An entry depends on the content of the files, the tokenizer and its template, context, columns, encoding, and the versions of
+  the readers. Files may move; every start reads them once for their hash.
+* A token takes 2 bytes, or 4 above 65,536 tokens in the vocabulary, and one more for chats and labeled texts.
+* One process writes under a lock, and the entry appears by a rename. After a kill the next start begins again.
+* Memory holds about 100 bytes for an example, and one row of a table at a time. Of a long chat, only the beginning is
+  tokenized.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,40 @@
-"""Choose the layers of each rank by its free memory and its speed."""
+"""Choose the layers of each rank by its free memory and its speed.
+
+These rules hold for the recipe ``llm/finetune_split``.
+
+The printed needs of memory are estimates for your longest example: each machine runs one block on short rows, and measures what
+it keeps for the backward pass. Limits of containers and of ``ulimit`` are respected.
+``--trainer.strategy.split '[model.layers.20]'`` chooses the first layer of each further rank.
+
+Before training, the run sends the messages of an average batch, and prints how many tokens a second the link allows.
+
+A batch is cut into four micro-batches, so that some travel while others are computed. Each step still waits for a few round
+trips. If the machines wait much, raise ``--data.batch_size`` and ``--trainer.strategy.num_microbatches`` together.
+
+Validation sends 8 bits, too, so its loss differs slightly from that of the export. ``--trainer.strategy.evaluation_link null``
+validates exactly.
+
+``--model.lora 0`` trains all weights, which takes 16 bytes for each. Embeddings that are tied to the head stay frozen, since
+their gradient would cross the link in every step.
+
+The trained weights travel to the host's disk once, when training ends. Before that, ``dopt export`` refuses, and says how to
+end the run early. ``dopt stop`` also ends training.
+
+This forecast is **computed, not measured**. It is for the shapes of Llama 3, four rows of 1,024 tokens, and activation
+checkpointing. Memory is the sum over two machines.
+
+| | 8B | 70B |
+|---|---|---|
+| memory with QLoRA | 10 GB | 57 GB |
+| memory with LoRA in bfloat16 | 21 GB | 160 GB |
+| memory to train all weights | 139 GB | 1,200 GB |
+| bytes of a token, forward and back | 4,160 and 2,176 | 8,320 and 4,352 |
+| most tokens a second at 20 Mbit/s | 600 | 300 |
+| most tokens a second at 100 Mbit/s | 3,000 | 1,500 |
+| least time for 10 million tokens at 20 Mbit/s | 4.6 hours | 9.2 hours |
+
+With more than two machines, the traffic of every cut crosses the host's link.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The cross-entropy of a causal language model, with logits only where there is a loss, and for a few positions at a time."""
+"""The cross-entropy of a causal language model, with logits only where there is a loss, and for a few positions at a time.
+
+A batch's loss is the sum over its trained tokens, divided by the number of such tokens in an *average* batch. Every token
+therefore has the same weight, and accumulated or averaged gradients equal those of one large batch. ``train/loss`` is the mean
+over the tokens of rank 0's batch. Auxiliary losses, such as a router's, are not added. A pipeline and a private run compute all
+logits, and so does a model whose head is split, has hooks, or is not an ``nn.Linear``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,21 @@
-"""A chat template, and what trial chats show of it: which tokens end an answer, and in which form it takes tool calls."""
+"""A chat template, and what trial chats show of it: which tokens end an answer, and in which form it takes tool calls.
+
+| the template | result |
+|---|---|
+| is missing | ``User: ...`` and ``Assistant: ...`` lines; the export has this template |
+| trims an answer, or cuts reasoning from the last one | the answer is put back |
+| writes no end after the last answer | the token that opens the next turn is added, or else the end of a text |
+| cuts reasoning or the end from an earlier answer | that answer gets an example of its own; a private run, which protects examples, refuses the chat |
+| leaves out a tool call, an argument, a field of reasoning or a message | refused, with file, line and what is lost |
+| does not use ``tools`` or another key of a message | a warning |
+
+Start and end tokens are not doubled. A chat is left out with a warning if an answer has an end token in its middle, or
+characters that the tokenizer lacks. A token without an embedding is refused. Templates that write the date get 1 January 2025,
+so that a run can be resumed on another day.
+
+The export stops at the tokens that end an answer. An adapter cannot change where its pretrained model stops, so with LoRA the
+recipe appends that model's stop token to a last answer that ends with a different one.
+"""  # noqa: E501  rows of tables cannot be broken
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Ways to learn without plain backpropagation, or without gradients; see docs/reference/recipes.md."""
+"""Ways to learn without plain backpropagation, or without gradients."""

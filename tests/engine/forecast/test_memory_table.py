@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import warnings
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -163,9 +162,8 @@ def test_where_copies_differ_from_the_specified_method_it_is_for_a_reason() -> N
 
 
 @pytest.mark.slow
-def test_the_page_on_local_updates_says_the_same() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "methods" / "local_updates.md").read_text()
-    table = page.split("| extra memory |")[1].split("\n\n")[0]
+def test_the_docstring_of_the_plans_says_the_same() -> None:
+    table = plans.__doc__.split("| extra memory |")[1].split("\n\n")[0]
     rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()[2:]]
     seen = 0
     for methods, _, memory, *_ in rows:

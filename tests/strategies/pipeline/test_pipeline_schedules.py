@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -207,7 +206,7 @@ def test_by_name() -> None:
 
 
 def test_pictures_of_the_documentation() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "reference" / "engines.md").read_text()
+    page = pipeline.__doc__
     ((name, ranks, count, picture),) = re.findall(
         r"timeline\(pipeline\.(\w+)\((\d), (\d)\)\)\)\n```\n\n```text\n(.*?)\n```", page, re.DOTALL
     )

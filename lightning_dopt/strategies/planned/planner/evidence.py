@@ -37,7 +37,7 @@ EXPONENT = Measured(
     0.04,
     0.07,
     0.09,
-    "loss against steps: arXiv 2203.15556 for 35M to 10B parameters; 0.055 in docs/measurements/local_updates.md",
+    "loss against steps: arXiv 2203.15556 for 35M to 10B parameters; 0.055 in docs/_data/results/local_updates.json",
 )
 """The loss falls as ``steps ** -EXPONENT``, so 1 % of loss is worth 15 % more steps."""
 
@@ -254,7 +254,7 @@ def _in_long_runs(n: int, parameters: int) -> Loss:
 
     For 178M parameters arXiv 2607.03011 measured 0, 1.0, 2.4 % with 2, 4, 8 ranks, where this says 0.4, 1.2, 2.6 %, and 16.5 %
     with 128, where this says 14 %. Models below 35M parameters ended up to 0.8 % below DDP
-    (``docs/measurements/local_updates.md``).
+    (``docs/_data/results/local_updates.json``).
     """
     size = min(max(parameters, _FITTED[0]), _FITTED[1])
     logs = {ranks: _log_ratio(ranks, size) for ranks in _DILOCO}
