@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from enum import IntEnum
 from typing import Any
 
+import torch
 from typing_extensions import override
 
+from lightning_dopt.comm.link import Link
+from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.link_fitter import LinkFitter
+from lightning_dopt.engine.mean import PART_BYTES, MeanReplica
 from lightning_dopt.sync.ladder import FRAGMENTS
 
 SHARE = 0.05
@@ -23,6 +28,8 @@ LARGE = 50_000_000
 """Number of parameters from which no mean is cheap while the link has not been timed."""
 _BITS = 3.125
 """The bits of a weight in the compressed mean, with the scales of its blocks."""
+_OF_RUN = 0.25
+"""Gossip rounds the weights themselves, so its last mean is judged against at least this part of the whole run."""
 _ROUNDS = 3
 """In runs of 0.7.0 and before, the exact mean is cheap unless it takes longer than so many rounds and than :data:`LONG`."""
 
@@ -32,6 +39,7 @@ class Mean(IntEnum):
 
     EXACT = 0
     COMPRESSED = 1
+    """The distances from the shared model in three bits, or without one the weights in eight."""
     SHARED = 2
     """The anchors. Only the end of training takes the compressed mean then."""
 
@@ -41,16 +49,25 @@ class MeanChoice(Carried):
 
     Args:
         count: The number of trained weights.
-        replicas: The number of replicas; 1 if the plan has no shared model.
+        replicas: The number of replicas; 1 if the plan has only the exact mean.
         fitter: Has timed the link and the steps; ``None`` with fixed rounds.
+        mean: Is timed in the absence of a fitter.
+        has_shared_model: Whether there is one. Otherwise the plan is gossip in eight bits.
     """
 
     key = "mean_choice"
 
-    def __init__(self, count: int, replicas: int, fitter: LinkFitter | None) -> None:
+    def __init__(
+        self, count: int, replicas: int, fitter: LinkFitter | None, mean: MeanReplica, has_shared_model: bool
+    ) -> None:
         self._count = count
         self._replicas = replicas
         self._fitter = fitter
+        self._mean = mean
+        self._has_shared_model = has_shared_model
+        self._bit_seconds = self._step_seconds = math.inf
+        """The times of a mean with one bit for each weight, and of a step. A resumed run measures its own."""
+        self._lap_start = (mean.world.step, mean.world.now)
         self.last = Mean.EXACT
         """The result of the last :meth:`choose`."""
         self._last_step = 0
@@ -58,25 +75,75 @@ class MeanChoice(Carried):
         """The number of steps after which a mean was needed."""
         self._is_earlier_run = False
 
-    def choose(self, step: int, hurried: bool = False) -> Mean:
+    @property
+    def _has_choice(self) -> bool:
+        return self._count >= SMALL and self._replicas > 1
+
+    @property
+    def _copies(self) -> float:
+        """How many times its message each replica sends for a mean."""
+        return 2 * (self._replicas - 1) / self._replicas
+
+    def needs_times(self, step: int) -> bool:
+        """Return whether :meth:`measure` belongs before :meth:`choose` of this step."""
+        return self._has_choice and self._fitter is None and not self._is_earlier_run and step != self._last_step
+
+    def expect(self, link: Link, step_seconds: float) -> None:
+        """Take the times of a virtual link."""
+        self._bit_seconds = self._copies * link.transfer(self._count / 8)
+        self._step_seconds = step_seconds
+
+    def measure(self, step: int, device: torch.device) -> Comm[None]:
+        """Time the steps since the last mean, and once the link. No message may be travelling."""
+        world = self._mean.world
+        if world.clock is not None:
+            self.expect(world.clock.link, (world.clock.now - world.clock.stall_s) / step)
+        else:
+            first_step, began = self._lap_start
+            self._lap_start = (step, world.now)
+            # A lap also has a validation or the start of the run, so the shortest counts.
+            self._step_seconds = min(self._step_seconds, (world.now - began) / max(step - first_step, 1))
+            if math.isinf(self._bit_seconds):
+                self._bit_seconds = yield from self._time_link(device)
+        times = torch.tensor([self._bit_seconds, self._step_seconds], dtype=torch.float32, device=device)
+        self._bit_seconds, self._step_seconds = (yield world.all_reduce_max(times, "consensus")).tolist()
+
+    def _time_link(self, device: torch.device) -> Comm[float]:
+        """Return the time of a mean with one bit for each weight, without the latency."""
+        length = min(self._count // 32, PART_BYTES // 4)
+        seconds = []
+        # The first of each pair waits for late ranks, or opens the window of TCP.
+        for elements in (1, 1, length, length):
+            began = self._mean.world.now
+            zeros = yield from self._mean.mean(torch.zeros(elements, dtype=torch.float32, device=device), "consensus")
+            zeros[0].item()  # waits for an accelerator
+            seconds.append(self._mean.world.now - began)
+        return max(0.0, min(seconds[2:]) - min(seconds[:2])) * self._count / (32 * length)
+
+    def choose(self, step: int, hurried: bool = False, is_last: bool = False) -> Mean:
         """Return the model to take after this step; ``hurried`` says that the process is about to be killed."""
-        if self._count < SMALL or self._replicas == 1:
+        if not self._has_choice:
             return Mean.EXACT
         if step != self._last_step:
             self._last_step = step
             self._means += 1
             # The average keeps a checkpoint just before a validation from deciding for it.
-            self.last = self._best(step / self._means, hurried)
+            steps_between = step / self._means
+            if is_last and not self._has_shared_model:
+                steps_between = max(steps_between, _OF_RUN * step)
+            self.last = self._best(steps_between, hurried)
         return self.last
 
     def _best(self, steps_between: float, hurried: bool) -> Mean:
         fitter = self._fitter
-        if fitter is None or not fitter.ladder.recent:
-            return Mean.SHARED if self._count >= LARGE else Mean.EXACT
-        # `travel` is the time of one fragment in one bit.
-        bit_seconds = FRAGMENTS * min(times.travel for times in fitter.ladder.recent)
-        step_seconds = min(times.step for times in fitter.ladder.recent)
-        if self._is_earlier_run:
+        bit_seconds, step_seconds = self._bit_seconds, self._step_seconds
+        if fitter is not None and fitter.ladder.recent:
+            # `travel` is the time of one fragment in one bit.
+            bit_seconds = FRAGMENTS * min(times.travel for times in fitter.ladder.recent)
+            step_seconds = min(times.step for times in fitter.ladder.recent)
+        if math.isinf(bit_seconds):
+            return Mean.SHARED if self._has_shared_model and self._count >= LARGE else Mean.EXACT
+        if self._is_earlier_run and fitter is not None:
             rounds = 0.0 if hurried else _ROUNDS * FRAGMENTS * fitter.rung.interval * step_seconds
             is_costly = self.last == Mean.SHARED or 32 * bit_seconds > max(LONG, rounds)
             return Mean.SHARED if is_costly else Mean.EXACT
@@ -86,12 +153,13 @@ class MeanChoice(Carried):
             allowed = min(allowed, LONG)
         if 32 * bit_seconds <= max(FAST, allowed):
             return Mean.EXACT
+        if not self._has_shared_model:
+            return Mean.COMPRESSED
         if self.last == Mean.SHARED:
             # The shared model has a higher loss, so a run that went back and forth would mislead early stopping.
             allowed /= 2
-        # Each replica sends this many copies. The compressed mean has every step, so it may cost that much more.
-        copies = 2 * (self._replicas - 1) / self._replicas
-        return Mean.COMPRESSED if _BITS * bit_seconds <= copies * allowed else Mean.SHARED
+        # The compressed mean has every step, so its cost may grow with the replicas.
+        return Mean.COMPRESSED if _BITS * bit_seconds <= self._copies * allowed else Mean.SHARED
 
     @override
     def state_dict(self) -> dict[str, int] | None:
@@ -103,6 +171,7 @@ class MeanChoice(Carried):
     def load(self, engine_state: dict[str, Any]) -> None:
         state = engine_state.get(self.key)
         self._is_earlier_run = state is None
+        self._lap_start = (engine_state["step"], self._mean.world.now)
         if state is not None:
             self.last = Mean(state["last"])
             self._last_step = state["last_step"]

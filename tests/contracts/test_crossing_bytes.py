@@ -11,6 +11,7 @@ import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 
+from lightning_dopt.engine.mean_choice import Mean, MeanChoice
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="reads the counters of Linux")]
@@ -75,9 +76,11 @@ class Counted(Regressor):
 )
 def test_the_link_carries_one_copy_and_what_the_ledger_counts(name, machines, devices, tmp_path):
     def job(rank):
+        # The first validation has the exact mean, and the others the compressed one.
+        MeanChoice._best = lambda choice, *_: Mean.EXACT if choice._last_step == 1 else Mean.COMPRESSED
         os.environ.update(NODE_RANK=str(rank // devices), LOCAL_RANK=str(rank % devices), LOCAL_WORLD_SIZE=str(devices))
         module = Counted(seed=rank)
-        options = {"num_nodes": machines, "max_steps": 3, "val_check_interval": 1}
+        options = {"num_nodes": machines, "max_steps": 5, "val_check_interval": 1}
         made = trainer(name, devices, callbacks=[ModelCheckpoint(tmp_path, every_n_train_steps=3)], **options)
         made.fit(module, regression(256), regression(8))
         return module.moments, module.first, module.own, module.mean

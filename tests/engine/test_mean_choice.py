@@ -4,16 +4,24 @@ from types import SimpleNamespace
 
 import pytest
 
+from lightning_dopt import Link
 from lightning_dopt.engine.mean_choice import Mean, MeanChoice
 from lightning_dopt.sync.ladder import FRAGMENTS, IntervalTimes
+
+VIRTUAL = SimpleNamespace(world=SimpleNamespace(clock="virtual", step=0, now=0.0))
 
 
 def behind(mean_seconds, replicas=2):
     """A model of a million weights with steps of a second."""
     times = IntervalTimes(mean_seconds / 32 / FRAGMENTS, 1.0, 0.0)
     fitter = SimpleNamespace(ladder=SimpleNamespace(recent=[times]), rung=SimpleNamespace(interval=2))
-    fitter.world = SimpleNamespace(clock="virtual")
-    return MeanChoice(10**6, replicas, fitter)
+    return MeanChoice(10**6, replicas, fitter, VIRTUAL, has_shared_model=True)
+
+
+def without_fitter(mean_seconds, has_shared_model):
+    choice = MeanChoice(10**6, 2, None, VIRTUAL, has_shared_model)
+    choice.expect(Link(mbit=32 / mean_seconds), 1.0)
+    return choice
 
 
 @pytest.mark.parametrize(
@@ -30,6 +38,23 @@ def behind(mean_seconds, replicas=2):
 def test_the_mean_is_judged_against_the_steps_between_two(mean_seconds, steps, expected):
     choice = behind(mean_seconds)
     assert [choice.choose(k * steps) for k in (1, 1, 2, 3)] == [expected] * 4
+    assert without_fitter(mean_seconds, has_shared_model=True).choose(steps) == expected
+    assert without_fitter(mean_seconds, has_shared_model=False).choose(steps) == min(expected, Mean.COMPRESSED)
+
+
+@pytest.mark.parametrize(("steps", "expected"), [(1200, Mean.COMPRESSED), (1400, Mean.EXACT)])
+def test_a_long_run_of_gossip_ends_with_the_exact_mean(steps, expected):
+    choice = without_fitter(16, has_shared_model=False)
+    assert {choice.choose(step) for step in range(40, steps, 40)} == {Mean.COMPRESSED}
+    assert choice.choose(steps, is_last=True) == expected
+
+
+@pytest.mark.parametrize("has_shared_model", [True, False])
+def test_fixed_rounds_and_gossip_of_an_earlier_release_are_not_timed(has_shared_model):
+    choice = MeanChoice(10**8, 2, None, VIRTUAL, has_shared_model)
+    choice.load({"step": 0})
+    assert not choice.needs_times(10)
+    assert choice.choose(10) == (Mean.SHARED if has_shared_model else Mean.EXACT)
 
 
 def test_a_checkpoint_just_before_a_validation_does_not_decide_for_it():
@@ -47,7 +72,7 @@ def test_a_process_that_is_about_to_be_killed_takes_no_long_mean():
 
 
 def test_a_resumed_run_counts_its_earlier_means():
-    whole, resumed, state = behind(16), behind(16), {}
+    whole, resumed, state = behind(16), behind(16), {"step": 390}
     for step in range(10, 400, 10):
         whole.choose(step)
     whole.save(state)
@@ -57,8 +82,8 @@ def test_a_resumed_run_counts_its_earlier_means():
 
 @pytest.mark.parametrize(("mean_seconds", "expected"), [(16, Mean.EXACT), (30, Mean.SHARED)])
 def test_a_run_of_an_earlier_release_keeps_its_rule_through_further_checkpoints(mean_seconds, expected):
-    first, second, state = behind(mean_seconds), behind(mean_seconds), {}
-    first.load({})
+    first, second, state = behind(mean_seconds), behind(mean_seconds), {"step": 0}
+    first.load(state)
     first.save(state)
     second.load(state)
     assert first.choose(100) == second.choose(100) == expected

@@ -4,6 +4,8 @@ import logging
 import os
 import signal
 import threading
+from functools import partial
+from unittest import mock
 
 import jsonargparse
 import pytest
@@ -15,7 +17,9 @@ from torch import nn
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
+from lightning_dopt.comm.world import World
 from lightning_dopt.engine.forecast import forecast
+from lightning_dopt.engine.mean_choice import MeanChoice
 from lightning_dopt.processes import stop_signal
 from lightning_dopt.processes.stop_step import StepAgreement
 from lightning_dopt.strategies.base import consensus
@@ -114,6 +118,65 @@ def test_validations_take_the_mean_in_three_bits_if_that_is_cheap(tmp_path):
     shapes = {name: p.shape for name, p in large().named_parameters()}
     told = forecast(plans.slow_link(), 2, shapes, 36, link, 0.25, validate_every=12, evaluate="auto")
     assert first["total"] == pytest.approx(told.total_bytes, rel=0.1)
+
+
+FIXED = {
+    "fixed rounds": (partial(dopt.SlowLinkStrategy, 8, fragments=2, overlap=2), 3),
+    "fast_gossip": (partial(dopt.GossipStrategy, codec="rounded", outer_step=True, sync_every=4), 8),
+}
+
+
+@pytest.mark.parametrize("name", FIXED)
+def test_without_a_fitter_the_link_is_timed_once(name, tmp_path):
+    make, bits = FIXED[name]
+
+    def fit(folder, bytes_a_second, path=None):
+        """On this clock a step takes a second, and of all messages only those of means take time."""
+
+        def now(world):
+            return world.step + world.ledger.entry("consensus").overhead / bytes_a_second
+
+        module, sent = Regressor(large, gentle), Sent(folder)
+        made = trainer(make(), max_steps=39, val_check_interval=13, limit_val_batches=1, callbacks=[sent])
+        with mock.patch.object(World, "now", property(now)):
+            made.fit(module, regression(512), regression(), ckpt_path=path)
+        return vars(sent) | {"final": flat(module), "total": made.strategy.ledger.total}
+
+    def job(rank):
+        MeanChoice._best = MeanChoice._best.__wrapped__
+        slow = fit(tmp_path, 250_000)
+        assert torch.equal(fit(tmp_path / "again", 250_000, tmp_path / "13.ckpt")["final"], slow["final"])
+        return slow, fit(tmp_path / "fast", 10**8)
+
+    (slow, fast), (other, _) = on_ranks(job, timeout=240)
+    count = len(slow["final"])
+    assert [8 * sent / count for sent in slow["bytes"]] == pytest.approx([bits + 2, bits, bits], abs=0.9)
+    assert slow["total"] - slow["before"] < (bits + 1) * count / 8, "the last validation has the final model"
+    assert torch.equal(slow["validated"], other["validated"])
+    assert torch.equal(slow["validated"], slow["final"])
+    saved = torch.load(tmp_path / "39.ckpt")["state_dict"]
+    assert torch.equal(torch.cat([value.flatten() for value in saved.values()]).double(), slow["final"].double())
+    assert torch.equal(slow["own"], fast["own"]), "training does not depend on the mean"
+    exact = (slow["own"] + other["own"]) / 2
+    torch.testing.assert_close(fast["validated"], exact)
+    assert (slow["final"] - exact).norm() < 0.005 * exact.norm()
+
+
+@pytest.mark.parametrize("name", FIXED)
+def test_the_forecast_chooses_the_same_mean_without_a_fitter(name):
+    make, bits = FIXED[name]
+    link = dopt.Link(mbit=2)
+
+    def job(rank):
+        strategy = make(link=link, link_step_seconds=1.0)
+        made = trainer(strategy, max_steps=26, val_check_interval=13, limit_val_batches=1)
+        made.fit(Regressor(large, gentle), regression(512), regression())
+        return strategy.ledger.bytes + strategy.ledger.overhead
+
+    shapes = {name: p.shape for name, p in large().named_parameters()}
+    told = forecast(make().plan, 2, shapes, 26, link, 1.0, validate_every=13, evaluate="auto")
+    assert 8 * told.mean_bytes / sum(map(torch.Size.numel, shapes.values())) == pytest.approx(2 * bits, rel=0.05)
+    assert on_ranks(job)[0] == pytest.approx(told.total_bytes, rel=0.03)
 
 
 def test_attach_shows_the_shared_model_unless_the_mean_is_asked_for(monkeypatch):

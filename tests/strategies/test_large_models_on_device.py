@@ -52,7 +52,8 @@ def placed(place, precision):
         (where,) = {tensor.device.type for tensor in (lane.anchor, momentum, *lane.channel.state.memory.values())}
         return flat(module).cpu(), where, str(said.call_args_list)
 
-    with mock.patch.object(storage, "PART", 256), mock.patch.multiple(mean_choice, SMALL=0, LARGE=0):
+    shared = mock.patch.object(mean_choice.MeanChoice, "_best", return_value=mean_choice.Mean.SHARED)
+    with mock.patch.object(storage, "PART", 256), mock.patch.object(mean_choice, "SMALL", 0), shared:
         return fit([100_000, 400_000][place.rank]), fit(400_000, offload=False)
 
 

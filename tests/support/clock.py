@@ -6,13 +6,14 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import wraps
 from types import ModuleType
 from unittest import mock
 
 import pytest
 
 from lightning_dopt._utils.patch import patched
-from lightning_dopt.comm.world import Comm
+from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine import mean_choice
 from lightning_dopt.engine.forecast.world import AllRanks
 from lightning_dopt.engine.link_fitter import LinkFitter
@@ -54,19 +55,19 @@ def ignore_load() -> None:
     """
     observe, best = LinkFitter._observe, mean_choice.MeanChoice._best
 
-    def is_virtual(fitter: LinkFitter) -> bool:
+    def is_virtual(world: World) -> bool:
         # A forecast has no clock of its own either, but a virtual one for each rank.
-        return fitter.world.clock is not None or isinstance(fitter.world, AllRanks)
+        return world.clock is not None or isinstance(world, AllRanks)
 
+    @wraps(best)
     def choose_patiently(choice: mean_choice.MeanChoice, *arguments: object) -> mean_choice.Mean:
-        is_real = choice._fitter is not None and not is_virtual(choice._fitter)
-        with patched(mean_choice, FAST=math.inf if is_real else mean_choice.FAST):
+        with patched(mean_choice, FAST=mean_choice.FAST if is_virtual(choice._mean.world) else math.inf):
             return best(choice, *arguments)
 
     def observe_patiently(fitter: LinkFitter) -> Comm[None]:
         # Simulated ranks take turns at each wait, which must not lie within the patch.
         yield from fitter.wait_pending()
-        tolerated = ladder.LOST if is_virtual(fitter) else math.inf
+        tolerated = ladder.LOST if is_virtual(fitter.world) else math.inf
         with patched(ladder, LOST=tolerated), patched(short_rounds, LOST=tolerated):
             yield from observe(fitter)
 

@@ -162,7 +162,7 @@ def forecast(
     for step in range(1, steps + 1):
         run.step(each)
         if validate_every > 0 and step % validate_every == 0:
-            run.validate()
+            run.validate(is_last=step == steps)
     run.finish()
     # Fitted rounds may have become long enough for own outer steps.
     if of_own_steps := engine.memory().get("own steps"):
@@ -226,10 +226,10 @@ class _DryRun:
         if engine.fitter is not None and engine.fitter.fragments_sent <= 2:
             self.pauses["start"] = self._waited()
 
-    def validate(self) -> None:
+    def validate(self, is_last: bool) -> None:
         """Count the communication of a validation or a checkpoint."""
         waited = self._waited()
-        choice = self._choose_mean()
+        choice = self._choose_mean(is_last)
         if choice != Mean.EXACT:
             self.world.run(self.engine.wait_pending())
         if choice == Mean.COMPRESSED:
@@ -245,7 +245,7 @@ class _DryRun:
         world = self.world
         bytes_before = [rank.ledger.bytes for rank in world.ranks]
         waited = self._waited()
-        choice = self._choose_mean()
+        choice = self._choose_mean(is_last=True)
         if choice != Mean.EXACT and not engine.plan.last_round:
             world.run(engine.wait_pending())
             # The mean of a validation after the last step is the final model.
@@ -262,8 +262,12 @@ class _DryRun:
         self.peak_step_bytes = max(self.peak_step_bytes, world.most_since(bytes_before))
         self.pauses["end"] = self._waited() - waited
 
-    def _choose_mean(self) -> Mean:
-        return self.engine.mean_choice.choose(self.engine.step) if self._may_avoid_mean else Mean.EXACT
+    def _choose_mean(self, is_last: bool) -> Mean:
+        choice, step = self.engine.mean_choice, self.engine.step
+        if self.world.link is not None:
+            computing = max(rank.clock.now - rank.clock.stall_s for rank in self.world.ranks)
+            choice.expect(self.world.link, computing / step)
+        return choice.choose(step, is_last=is_last) if self._may_avoid_mean else Mean.EXACT
 
     def _waited(self) -> float:
         """Return the seconds that the slowest rank has waited so far."""

@@ -16,7 +16,7 @@ from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.equal import KnownMeans, digests
 from lightning_dopt.engine.mean_choice import Mean
-from lightning_dopt.engine.shared_model import CompressedMean, anchors_of
+from lightning_dopt.engine.shared_model import CompressedMean, RoundedMean, anchors_of
 from lightning_dopt.flat.slots import STATISTICS, Lane, real, shaped
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.strategies.base import _private_ddp
@@ -26,7 +26,7 @@ from lightning_dopt.strategies.base.weights import LeftWeights, WeightSwap
 from lightning_dopt_command.units import as_bytes, as_seconds
 
 _REMARKS = {
-    Mean.COMPRESSED: " Validations and checkpoints had the mean of all replicas, sent in three bits.",
+    Mean.COMPRESSED: " Validations and checkpoints had the mean of all replicas, sent in {} bits.",
     Mean.SHARED: " Validations and checkpoints during training had the model of the last rounds; the final one has every step.",
 }
 
@@ -160,10 +160,14 @@ class ConsensusModel:
 
     @property
     def _choice(self) -> Mean:
-        """The model that ``evaluate="auto"`` takes after this step."""
+        """The model that ``evaluate="auto"`` takes after this step. The first call after a step is collective."""
         if self.evaluate != "auto":
             return Mean.EXACT
-        choice = self.engine.mean_choice.choose(self.engine.step, self.is_stopping())
+        engine = self.engine
+        if engine.mean_choice.needs_times(engine.step):
+            engine.run(engine.wait_pending())
+            engine.run(engine.mean_choice.measure(engine.step, self._device))
+        choice = engine.mean_choice.choose(engine.step, self.is_stopping(), self.is_last_step())
         self._cheapest = max(self._cheapest, choice)
         return choice
 
@@ -175,7 +179,7 @@ class ConsensusModel:
     @property
     def remark(self) -> str:
         """A sentence for the last line of a fit, with a space before it; empty if the mean was never avoided."""
-        return _REMARKS.get(self._cheapest, "")
+        return _REMARKS.get(self._cheapest, "").format("three" if self.engine.has_shared_model else "eight")
 
     @property
     def compresses_final_mean(self) -> bool:
@@ -271,9 +275,12 @@ class ConsensusModel:
             take(part, mean)
             progress.add(part.numel)
 
-        average = None
+        average: CompressedMean | None = None
+        if self.avoids_mean and not engine.has_shared_model:
+            weights: dict[Hashable, Tensor] = dict(engine.parameters.items())
+            average = RoundedMean(engine, engine.run(KnownMeans(engine.world).find(weights, self._device)))
         # The compressed mean sends changes since the anchors, which a write has made stale.
-        if self.avoids_mean and not engine.run(self._any_rank_has_written()):
+        elif self.avoids_mean and not engine.run(self._any_rank_has_written()):
             average = CompressedMean(engine)
         engine.flat.reclaim()
         try:

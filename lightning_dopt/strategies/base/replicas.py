@@ -26,7 +26,8 @@ class Defaults:
 
 SLOW_LINK = Defaults(within="auto", evaluate="auto", offload="auto")
 _GOSSIP = Defaults(within="auto", overlaps=True)
-_DEFAULTS = {"slow_link": SLOW_LINK, "pooled": SLOW_LINK, "gossip": _GOSSIP, "fast_gossip": _GOSSIP}
+FAST_GOSSIP = Defaults(within="auto", overlaps=True, evaluate="auto")
+_DEFAULTS = {"slow_link": SLOW_LINK, "pooled": SLOW_LINK, "gossip": _GOSSIP, "fast_gossip": FAST_GOSSIP}
 
 
 def defaults_of(plan: object) -> Defaults:
@@ -64,7 +65,7 @@ class Replicas:
     ) -> Replicas:
         """Return the options of a call that may have the name of a method as its plan, with its topology and order if given."""
         defaults = defaults_of(plan)
-        if defaults is _GOSSIP and topology is not None:
+        if defaults.overlaps and topology is not None:
             # A topology counts the ranks that the user has in mind, so it gets none of the defaults for machines.
             defaults = Defaults()
         is_order_open = order is None and defaults.overlaps
