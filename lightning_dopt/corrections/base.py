@@ -143,6 +143,17 @@ class BoundCorrection:
     temporaries: int = 0
     """Number of vectors like a lane that :meth:`on_applied` creates at once; counted in memory forecasts."""
 
+    restarts: bool = False
+    """Whether :meth:`restart` lets it forget earlier steps. Otherwise a write to the weights gets a warning, if it has state."""
+
+    def restart(self) -> None:
+        """Begin again from the present weights, which the user's code has overwritten. By default all state becomes zero.
+
+        A rank calls it as soon as it has found the write, and all ranks call it together once they have agreed on it.
+        """
+        for tensor in self.state().values():
+            tensor.zero_()
+
     def rechosen(self) -> bool:
         """Whether :attr:`positions` have changed since the last call."""
         return False

@@ -52,6 +52,7 @@ class Download(Correction):
 class _BoundDownload(BoundCorrection):
     slots = Download.slots
     temporaries = 2  # the message of the codec, and what it decodes to
+    restarts = True
 
     def __init__(self, codec: Compressor) -> None:
         self.codec = codec

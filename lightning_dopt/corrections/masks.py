@@ -15,7 +15,7 @@ from lightning_dopt.corrections.base import BoundCorrection, Context, Correction
 from lightning_dopt.corrections.control_variate import fields, index, zeros
 from lightning_dopt.corrections.loss_weights import LossWeights
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.flat.slots import Lane
+from lightning_dopt.flat.slots import Lane, real
 from lightning_dopt.sync.apply import Blocking
 
 _STEPS_CHECKED = 4096  # number of steps of a schedule that are checked
@@ -161,6 +161,9 @@ class _BoundMask(BoundCorrection):
             gradient = self.context.parameters[field.name].grad
             if gradient is not None:
                 gradient.masked_fill_(outside, 0.0)
+        # Only the optimizer's update is undone, so what the user's code has written stays.
+        for field, frozen in fields(self.context.lanes, self.frozen, names):
+            frozen.copy_(real(self.context.parameters[field.name].detach()))
 
     def on_stepped(self) -> None:
         for lane, outside, frozen in zip(self.context.lanes, self.outside, self.frozen, strict=True):

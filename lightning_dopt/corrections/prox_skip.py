@@ -89,6 +89,7 @@ class ProxSkip(Correction):
 class _BoundProxSkip(BoundControlVariate):
     slots = frozenset({"parameters"})
     temporaries = 1
+    restarts = True
 
     def __init__(self, p: float, l1: float, context: Context) -> None:
         super().__init__(context)

@@ -45,6 +45,7 @@ class Proximal(Correction):
 
 class _BoundProximal(BoundCorrection):
     slots = frozenset({"parameters"})
+    restarts = True
 
     def __init__(self, mu: float, context: Context) -> None:
         self.mu, self.context = mu, context
@@ -62,6 +63,11 @@ class _BoundProximal(BoundCorrection):
 
     def on_applied(self, slot: str, lane: Lane, sent: Tensor, new: Tensor, steps: int) -> None:
         self.agreed[index(self.context.lanes, lane)].copy_(new)
+
+    def restart(self) -> None:
+        super().restart()
+        for agreed, lane in zip(self.agreed, self.context.lanes, strict=True):
+            agreed.copy_(lane.live)
 
     def state(self) -> dict[str, Tensor]:
         return {f"agreed{k}": t for k, t in enumerate(self.agreed)}

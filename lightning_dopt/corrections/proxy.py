@@ -65,6 +65,7 @@ class _BoundProxyGradient(BoundCorrection):
     slots = ProxyGradient.slots
     passes = 2
     compares_passes = True
+    restarts = True
 
     def __init__(self, context: Context) -> None:
         self.context = context

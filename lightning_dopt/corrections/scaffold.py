@@ -81,6 +81,7 @@ class Scaffold(Correction):
 class _BoundScaffold(BoundCorrection):
     slots = Scaffold.slots
     needs_own = True
+    restarts = True
 
     def __init__(self, alpha: float, beta: float, context: Context) -> None:
         self.alpha, self.beta, self.context = alpha, beta, context

@@ -111,3 +111,15 @@ class CarriedCorrections(Carried):
         for correction, saved in zip(self._corrections, state, strict=True):
             for name, tensor in correction.state().items():
                 tensor.copy_(saved[name])
+
+    @override
+    def forget_together(self) -> Comm[None]:
+        restart_each(self._corrections)
+        yield from ()
+
+
+def restart_each(corrections: Sequence[BoundCorrection]) -> None:
+    """Let those corrections that can begin again from the present weights."""
+    for correction in corrections:
+        if correction.restarts:
+            correction.restart()

@@ -349,10 +349,10 @@ class LaneRunner:
         if not self.overwritten:
             with phase("merge"):
                 self._merge(new, flight.sent)
-        for correction in self.corrections:
-            # There is no copy from the send if no correction reads it.
-            sent = new if flight.sent is None else flight.sent
-            correction.on_applied(self.sync.what.slot, self.lane, sent, new, step - self.last_step)
+            for correction in self.corrections:
+                # There is no copy from the send if no correction reads it.
+                sent = new if flight.sent is None else flight.sent
+                correction.on_applied(self.sync.what.slot, self.lane, sent, new, step - self.last_step)
 
         self.last_step = step
         self._live_is_message = False

@@ -42,8 +42,10 @@ class SyncRunner:
 
     @property
     def uses_earlier_weights(self) -> bool:
-        """Whether a round mixes the parameters with earlier values: by an anchor, or by a message in flight."""
-        return self.sync.what.slot == "parameters" and (self.depends_on_anchor or self.sync.apply.overlaps)
+        """Whether a round mixes the parameters with earlier values: by an anchor, a message in flight or a correction."""
+        is_corrected = any(correction.restarts for lane in self.lanes for correction in lane.corrections)
+        mixes = self.depends_on_anchor or self.sync.apply.overlaps or is_corrected
+        return self.sync.what.slot == "parameters" and mixes
 
     def send(self, step: int) -> None:
         """Start one round on every lane."""

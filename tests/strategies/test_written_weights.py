@@ -107,6 +107,47 @@ def test_a_rollback_stays(name, ranks):
         assert max(found) < 1e-6, found
 
 
+CORRECTED = {
+    "fedavg": lambda: plans.fedavg(4),
+    "fedprox": lambda: plans.fedprox(4, mu=1.0),
+    "fedspeed": lambda: plans.fedspeed(4),
+    "fed_admm": lambda: plans.fed_admm(4),
+    "proxy_prox": lambda: plans.proxy_prox(4),
+    "proxskip": lambda: plans.proxskip(0.25),
+    "scaffold": lambda: plans.scaffold(4),
+    "scallion": lambda: plans.scallion(sync_every=4),
+    "scafcom": lambda: plans.scafcom(sync_every=4),
+    "fish_mask": lambda: plans.fish_mask(0.5, batches=4, sync_every=4),
+}
+
+
+class HasNothingLeftToLearn(RollsBack):
+    """Keeps its learning rate, but has no gradients after the write. So only what a plan remembers can move the weights."""
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.05)
+
+    def write(self, hook):
+        if hook == self.hook and self.global_step == self.step:
+            self.load_state_dict({name: torch.full_like(value, 0.25) for name, value in self.state_dict().items()})
+
+    def loss(self, batch):
+        return super().loss(batch) * (self.global_step < self.step)
+
+
+def corrected_errors(world, name):
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", ".*weights were written")
+        runs = [fit(world, dopt.ReplicaStrategy(CORRECTED[name]()), HasNothingLeftToLearn(k), 28) for k in (9, 12)]
+    return [float((weights - 0.25).abs().max()) for weights in runs]
+
+
+@pytest.mark.parametrize("name", CORRECTED)
+def test_corrections_forget_the_steps_before_a_rollback(name, ranks):
+    for found in ranks(corrected_errors, 2, name):
+        assert max(found) < 1e-6, found
+
+
 def in_parts(world, layout):
     plan = plans.diloco(4, outer_lr=1.2) if layout == "shards" else fragments(dopt.Rebase())
     if layout == "shards":
@@ -192,7 +233,7 @@ def test_ranks_still_average_if_every_step_has_a_write(name, ranks):
 def warned(world):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        fit(world, dopt.ReplicaStrategy(plans.scaffold(4, option="mean")), RollsBack(9), 12)
+        fit(world, dopt.ReplicaStrategy(plans.masha()), RollsBack(9), 12)
     return [str(each.message) for each in caught if "written" in str(each.message)]
 
 

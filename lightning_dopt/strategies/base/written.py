@@ -21,6 +21,7 @@ from lightning_dopt._utils import later as _later
 from lightning_dopt._utils import user_code
 from lightning_dopt.combine import RelaySum
 from lightning_dopt.engine import Engine
+from lightning_dopt.engine.carried_syncs import restart_each
 from lightning_dopt.engine.sync_runner import lanes_of
 from lightning_dopt.engine.writes import Writes
 from lightning_dopt.lightning import rank_zero_info
@@ -57,7 +58,7 @@ class WrittenWeights(Writes):
         is_own_state = has_whole_weights and all(lane.can_renew_alone for lane in lanes)
         self._renewed_alone = on_write == "agree" and not ranks_synchronize and is_own_state
         """Whether each rank forgets the weights without an agreement, which neighbors would reach too late."""
-        self._obstacle = next(_keepers_of_weights(engine), None)
+        self._obstacle = next(_keepers_of_weights(engine, self.can_restart), None)
         """Names the part of the plan that would mix written weights with earlier ones, if there is one."""
         if self._obstacle is None and remembers and not (self.can_restart or self._renewed_alone):
             self._obstacle = "a plan in which ranks do not wait for each other"
@@ -70,6 +71,7 @@ class WrittenWeights(Writes):
         """Whether only the user's code can change the weights before the optimizer's update."""
         self._in_step = False
         self._told = False
+        self._restarts = 0
         self._is_still_written: Callable[[], bool] | None = None
 
     def begin_again(self) -> None:
@@ -126,6 +128,8 @@ class WrittenWeights(Writes):
             return
         self._recall_write()
         super().compare()
+        if self.can_restart and self.engine.corrections and self.written is not False:
+            _later.read(torch.as_tensor(self.written), partial(self._restart_corrections, self._restarts))
         if self._obstacle is not None and self.on_write != "note":
             self.warn(self._obstacle, "load them before fit, or use DiLoCoStrategy")
 
@@ -143,6 +147,11 @@ class WrittenWeights(Writes):
             super().synced()
 
     # ------------------------------------------------------------------ after a write
+
+    def _restart_corrections(self, restarts: int, written: list[float]) -> None:
+        """Keep the corrections from acting on undone steps until the agreement. After it, no rank may change them alone."""
+        if written[0] and restarts == self._restarts:
+            restart_each(self.engine.corrections)
 
     def write(self) -> None:
         """Note a write that was found in another way."""
@@ -189,6 +198,7 @@ class WrittenWeights(Writes):
     def restart(self) -> None:
         """Let the plan forget earlier weights. Call it on all ranks at the same step."""
         self.engine.run(self.engine.restart())
+        self._restarts += 1
         self.forget()
         if self.can_restart and not self._told:
             self._told = True
@@ -207,14 +217,16 @@ class WrittenWeights(Writes):
         if written[0] and not self._told:
             self._told = True
             user_code.warn(
-                f"step {step}: weights were written outside the optimizer, and {obstacle} mixes them with earlier ones; {advice}"
+                f"step {step}: weights were written outside the optimizer, and {obstacle} mixes them with earlier steps; {advice}"
             )
 
 
-def _keepers_of_weights(engine: Engine) -> Iterator[str]:
+def _keepers_of_weights(engine: Engine, can_restart: bool) -> Iterator[str]:
     """Yield the components that keep earlier weights, or quantities derived from them, and cannot forget them."""
     for correction, bound in zip(engine.plan.corrections, engine.corrections, strict=True):
-        if bound.positions or correction.slots - {"gradients"}:
+        # A mask takes the weights that it holds still from each step.
+        keeps = correction.slots - {"gradients"} and bound.state() and not bound.positions
+        if keeps and not (bound.restarts and can_restart):
             yield repr(correction)
     for sync in engine.plan:
         if isinstance(sync.combine, RelaySum):
