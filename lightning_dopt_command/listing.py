@@ -20,13 +20,11 @@ HELP = """usage: dopt list [GROUP | NAME | --all]
   dopt list --all  every group"""
 
 FIRST = {
-    "slow_link": "the first choice behind a slow link: local steps, then messages in four bits",
+    "adaptive_ddp": "for machines that are close: DDP with gradients compressed as the link demands",
+    "slow_link": "for machines that are far apart or unreliable: local steps, then small messages",
+    "fast_gossip": "for many machines: each averages with one neighbor at a time, in eight bits",
     "pooled": "behind a slow link, if each machine has classes of its own",
     "planned": "measures links and steps, and chooses the method",
-    "diloco": "DiLoCo as published: many local steps, then an outer step",
-    "adaptive_ddp": "DDP with gradients that are compressed as much as the link demands",
-    "efficient_adam": "one bit per parameter in every step; replicas stay equal",
-    "fast_gossip": "each rank averages with one neighbor at a time, in eight bits",
     "sharded": "for a model that does not fit on one device; behind slow links qsdp or pipeline",
     "s3://bucket/run": "for machines that share only a bucket or a folder",
 }

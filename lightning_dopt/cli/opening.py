@@ -8,6 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from lightning_dopt.callbacks.run_state import has_whole_model
+from lightning_dopt.cli.names import spelled_out
 from lightning_dopt.lightning import Callback, LightningModule, StrategyRegistry
 from lightning_dopt.strategies.link import has_other_machines
 from lightning_dopt.strategies.machine.features.reporter import devices_in_words
@@ -23,7 +24,7 @@ class Opening(Callback):
     """
 
     def __init__(self, strategy: Any) -> None:
-        self._strategy = short_name(strategy)
+        self._strategy = given_name(strategy)
 
     def on_train_start(self, trainer: Any, pl_module: LightningModule) -> None:
         """Print the line."""
@@ -36,8 +37,30 @@ class Opening(Callback):
             print(f"Training {_weights(trainer)} with {strategy} on {_machines(trainer)}\n", end="", flush=True)
 
 
+def given_name(strategy: Any) -> str:
+    """Return the name that sets most arguments of a strategy as they are, such as ``adaptive_ddp``."""
+    name = short_name(strategy)
+    if name not in StrategyRegistry or not hasattr(strategy, "class_path"):
+        return name
+    matched = {name: 0}
+    for other, entry in StrategyRegistry.items():
+        preset = entry["init_params"]
+        if entry["strategy"] is not StrategyRegistry[name]["strategy"] or "plan" in preset:
+            continue
+        if all(_is_set(strategy.get(f"init_args.{option}"), option, value) for option, value in preset.items()):
+            matched[other] = len(preset)
+    return max(matched, key=matched.__getitem__)
+
+
+def _is_set(given: Any, option: str, preset: Any) -> bool:
+    if not hasattr(given, "class_path"):
+        return bool(given == preset)
+    kind = spelled_out(option, preset, "strategy") if isinstance(preset, str) else type(preset).__name__
+    return bool(given.class_path.rpartition(".")[2] == kind.rpartition(".")[2])
+
+
 def short_name(strategy: Any) -> str:
-    """Return the name that ``dopt list`` has for a strategy of a configuration, or else the name of its class."""
+    """Return the first name of the class of a strategy, or else the name of that class. Checkpoints store it."""
     if isinstance(strategy, str):
         return strategy
     if not hasattr(strategy, "class_path"):

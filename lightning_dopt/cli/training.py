@@ -22,7 +22,7 @@ from lightning_dopt.checkpoints.whole_files import WholeFiles, refuse_changed
 from lightning_dopt.cli import experiment, names, resuming, trackers
 from lightning_dopt.cli.advice import advice_as_options
 from lightning_dopt.cli.hints import hide_hints_about, is_of_recipe, without_hints
-from lightning_dopt.cli.opening import Opening
+from lightning_dopt.cli.opening import Opening, given_name
 from lightning_dopt.cli.optimizers import replace_optimizers, with_class_paths
 from lightning_dopt.cli.outcome import Outcome
 from lightning_dopt.cli.parsers import OneLine, one_line, with_typed_group
@@ -210,6 +210,8 @@ class DoptCLI(LightningCLI):
             self._prepare_resume()
         if type(trainer.strategy.checkpoint_io) is TorchCheckpointIO:  # which is silent if a save is denied
             trainer.strategy.checkpoint_io = WholeFiles()
+        if isinstance(trainer.strategy, BaseStrategy):
+            trainer.strategy.tells_bytes = False
         log = RunLog()
         command = ["dopt", *self._words] if self._words and type(self) is DoptCLI else None
         outcome = Outcome(log, command, kwargs.get("ckpt_path"))
@@ -233,6 +235,7 @@ class DoptCLI(LightningCLI):
         model: Any = self.model
         if resuming.checks_resume(model):
             model.command_options = resuming.command_options(self.config["fit"])
+            model.strategy_name = given_name(self.config["fit"].trainer.strategy)
             # A command that names a checkpoint cannot mean a new experiment.
             model.allow_changes = self._allows_changes or self.config["fit"].ckpt_path not in (None, "last")
             model.resume.expected = self.config["fit"].ckpt_path

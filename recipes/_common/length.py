@@ -48,6 +48,8 @@ class WholeRun(LightningModule):
     """Whether a fit may resume a run with other options, as far as its state fits them."""
     command_options: dict[str, Any] | None = None
     """Under ``dopt fit``: the options of the strategy, the Trainer and the optimizer."""
+    strategy_name: str | None = None
+    """Under ``dopt fit``: the name that the user has given."""
     start_options = "--model.name"
     """The options with which a new run starts from an export."""
 
@@ -251,6 +253,8 @@ class WholeRun(LightningModule):
         )
         shown["--trainer.accumulate_grad_batches"] = trainer.accumulate_grad_batches
         shown |= self.resume.card_options(self)
+        if self.strategy_name not in (None, "auto"):
+            shown["--trainer.strategy"] = self.strategy_name
         if "--optimizer" in shown:  # it replaces these
             shown = {option: value for option, value in shown.items() if option not in _OF_OPTIMIZER}
         metrics = {"0": self.initial_metrics} | self._last_metrics

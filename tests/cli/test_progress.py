@@ -1,6 +1,7 @@
 """``dopt fit`` says how far it is, in a file and in a terminal, and how it has ended."""
 
 import csv
+import logging
 import os
 import re
 import shlex
@@ -20,6 +21,7 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning_dopt import cli
 from lightning_dopt.callbacks import Progress, progress
 from lightning_dopt.cli import training
+from lightning_dopt.cli.opening import given_name
 from lightning_dopt.cli.report_page import runs
 from lightning_dopt.export import export_checkpoint
 from tests.support.forked import Forked, run
@@ -52,6 +54,13 @@ class Task(BoringModel):
 
     def validation_step(self, batch, batch_idx):
         self.log("val/loss", self.step(batch), sync_dist=True)
+
+
+class Talks(Task):
+    def setup(self, stage):
+        for name in ("lightning.pytorch", "lightning.pytorch.utilities.rank_zero"):
+            logging.getLogger(name).setLevel(logging.INFO)
+        logging.getLogger("lightning.pytorch").handlers = [logging.StreamHandler(sys.stdout)]
 
 
 @pytest.fixture(autouse=True)
@@ -349,3 +358,27 @@ def test_the_status_of_an_ended_run(plan, tmp_path, capsys):
     assert "a day" not in text
     cli.main(["status", "store", "--plan"])
     assert capsys.readouterr().out.startswith("Plan(")
+
+
+@pytest.mark.parametrize(
+    "name", ["adaptive_ddp", "compressed_ddp", "fast_gossip", "gossip", "a2cid2", "qsdp", "zeropp", "sharded", "k_gt"]
+)
+def test_a_run_has_the_name_that_was_typed(name, monkeypatch):
+    found = []
+    monkeypatch.setattr(
+        training.DoptCLI, "instantiate_classes", lambda self: found.append(self.config["fit"]) or sys.exit()
+    )
+    with pytest.raises(SystemExit):
+        cli.main(shlex.split(f"{FIT} --trainer.strategy {name}"))
+    assert given_name(found[0].trainer.strategy) == name
+
+
+@pytest.mark.slow
+def test_adaptive_ddp_says_in_words_what_it_sends_and_reports_its_bytes_once(tmp_path):
+    options = "--trainer.devices 2 --trainer.strategy adaptive_ddp --trainer.max_epochs 1"
+    options += f" --model {__name__}.Talks"
+    text = run([*DOPT, *shlex.split(f"{FIT} {options}")], tmp_path)
+    assert "Training 66 weights with adaptive_ddp on" in text
+    assert "adaptive_ddp: at step 4 it sends 8 bits for each gradient" in text
+    assert "In 4 steps the run waited for messages" in text
+    assert text.count("DDP would have sent") == 1

@@ -46,7 +46,8 @@ def test_ddp_sends_a_tree_on_two_machines_and_a_ring_on_more_with_its_buffers(op
 def test_waiting_for_a_slow_rank_does_not_count_for_the_link():
     said = line(shares=[0.82, 0.05, 0.8, 0.8])
     assert said.endswith("waited for messages 5% of the time. Rank 1 was slow, and held others up for 77% of the time.")
-    assert line(shares=[0.6, 0.62, 0.61, 0.6]).endswith("waited for messages 60% of the time.")
+    assert "waited for messages 60% of the time. strategy=" in line(shares=[0.6, 0.62, 0.61, 0.6])
+    assert "was slow" not in line(shares=[0.6, 0.62, 0.61, 0.6])
 
 
 @pytest.mark.parametrize(("leaving", "share", "is_said"), [(500, 0.01, True), (500, 0.3, False), (100, 0.01, False)])
@@ -57,3 +58,17 @@ def test_it_says_when_ddp_would_have_done(leaving, share, is_said):
 def test_eight_bits_that_wait_name_the_adaptive_method():
     assert "adaptive_ddp" in line(method=plans.compressed_ddp)
     assert "adaptive_ddp" not in line(method=plans.compressed_ddp, shares=[0.1] * 4) + line(method=plans.adaptive_ddp)
+
+
+@pytest.mark.parametrize(
+    ("method", "remedy"),
+    [
+        (plans.adaptive_ddp, 'strategy="slow_link"'),
+        (plans.fast_gossip, 'strategy="slow_link"'),
+        (lambda: plans.slow_link(8), "A larger sync_every"),
+        (plans.slow_link, "check_val_every_n_epoch=4"),
+    ],
+)
+def test_a_run_that_has_waited_much_names_what_would_wait_less(method, remedy):
+    assert remedy in line(method=method)
+    assert line(method=method, shares=[0.1] * 4).endswith("10% of the time.")

@@ -28,9 +28,11 @@ class Gain:
     Args:
         ledger: That of this rank.
         step: The number of steps that are complete.
+        tells_bytes: Whether the line has the bytes, and not only the waiting.
     """
 
-    def __init__(self, ledger: Ledger, step: int) -> None:
+    def __init__(self, ledger: Ledger, step: int, tells_bytes: bool = True) -> None:
+        self._tells_bytes = tells_bytes
         self._ledger = ledger
         self._step = step
         self._began = time.perf_counter()
@@ -84,14 +86,26 @@ class Gain:
         slowest = min(shares, key=shares.__getitem__)
         share = shares[slowest]
         unit = "step" if steps == 1 else "steps"
-        line = f"In {steps:,} {unit} {text}, and waited for messages {share:.0%} of the time."
+        subject = f"{text}, and" if self._tells_bytes else "the run"
+        line = f"In {steps:,} {unit} {subject} waited for messages {share:.0%} of the time."
         if not has_saved and share < _LITTLE:
             line += " DDP would have done as well."
-        if share >= _MUCH and engine is not None and _sends_eight_bits(engine.plan):
-            line += ' strategy="adaptive_ddp" would send less.'
+        if share >= _MUCH and engine is not None:
+            line += f" {_remedy(engine.plan)}"
         if max(shares.values()) - share >= _MUCH:
             line += f" Rank {slowest} was slow, and held others up for {max(shares.values()) - share:.0%} of the time."
         return line
+
+
+def _remedy(plan: Plan) -> str:
+    """Return a sentence with the option or the name that would wait less."""
+    if _sends_eight_bits(plan):
+        return 'strategy="adaptive_ddp" would send less.'
+    if not plan.is_for_slow_links:
+        return 'strategy="slow_link" would wait less, since its messages travel while it computes.'
+    if plan.fit_link:
+        return "Its rounds follow the link, so validate and save less often, as with check_val_every_n_epoch=4."
+    return "A larger sync_every would wait less; without that option, the rounds follow the link."
 
 
 def _sends_eight_bits(plan: Plan) -> bool:

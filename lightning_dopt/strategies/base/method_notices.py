@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from lightning_dopt.compress import Int4, LowRank
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.table_steps import is_gossip
@@ -68,11 +69,7 @@ class MethodNotices:
         if codec in self._told_codecs:
             return
         self._told_codecs.add(codec)
-        cost = "; low ranks need more steps than DDP for the same loss" if codec.layerwise else ""
-        rank_zero_info(
-            f"adaptive_ddp: {codec!r} fits the link at step {step}; to pin it, give it as the codec of "
-            f"CompressedDDPStrategy{cost}"
-        )
+        rank_zero_info(f"adaptive_ddp: at step {step} it sends {_in_words(codec)}")
 
     def _warn_of_rung(self, engine: Engine, rung: Rung) -> None:
         steps = rung.options["sync_every"]
@@ -84,6 +81,17 @@ class MethodNotices:
         self._has_warned_of_rung = bool(line)
 
 
+def _in_words(codec: Compressor) -> str:
+    """Say what a compression level of ``adaptive_ddp`` sends."""
+    if isinstance(codec, LowRank):
+        return (
+            f"each matrix of gradients as two factors of rank {codec.rank} in {codec.bits} bits; "
+            "low ranks need more steps than DDP for the same loss"
+        )
+    bits = 4 if isinstance(codec, Int4) else 8
+    return f"{bits} bits for each gradient"
+
+
 def notice(engine: Engine, rung: Rung | None = None) -> str:
     """Return the line on the rounds and the learning rates of a run; empty if there is nothing to say."""
     name = "pooled" if engine.plan.pools else "slow_link"
@@ -92,8 +100,10 @@ def notice(engine: Engine, rung: Rung | None = None) -> str:
         options = ", ".join(f"{option}={value}" for option, value in rung.options.items())
         parts.append(f"{rung} fit the link and the device at step {engine.step}; to pin them give {options}")
     parts.append(engine.traits.tables.notice)
-    if engine.plan.outer_step:
-        name = "fast_gossip"
+    if engine.plan.fits_codec:
+        name = "adaptive_ddp"
+    elif engine.plan.outer_step:
+        name = "fast_gossip" if is_gossip(engine.plan) else "compressed_ddp"
     elif is_gossip(engine.plan):
         name = "gossip"
         parts.append(_advice_on_rate(engine))

@@ -99,6 +99,8 @@ class BaseStrategy(RankFiles):
     _watch: Watch | None = None
     _signal: StopSignal | None = None
     _gain: Gain | None = None
+    tells_bytes = True
+    """Whether the last line of a fit has its bytes. ``dopt fit`` has them in a summary of its own."""
     _validation_clock: ValidationClock | None = None
     _of_lightning: Sequence[str] = ()
     _unused: dict[str, Any] | None = None
@@ -279,7 +281,7 @@ class BaseStrategy(RankFiles):
         self._check_requests_to_ddp()
         self._start_training()
         self._warn_at_start()
-        self._gain = Gain(self.ledger, self._complete_steps)
+        self._gain = Gain(self.ledger, self._complete_steps, self.tells_bytes)
         self._checkpoints.resume.on_train_start(self._trainer)
 
     @override
