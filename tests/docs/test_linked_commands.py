@@ -22,6 +22,7 @@ from docs import hooks
 from lightning_dopt import SiteStrategy
 from lightning_dopt_command import COMMANDS, answer
 from tests.support import forked, guides, recipe_jobs, tools
+from tests.support.full import FULL
 from tests.support.typed_commands import (
     CLI_SCRIPT,
     CONFIG,
@@ -56,8 +57,8 @@ NOT_HERE = {
     "dopt fit -c vision/finetune --data.path OWNER/NAME": "needs the hub's data sets",
     "dopt fit -c vision/finetune --data.path shards": "needs shards; tests/recipes trains on each format",
     "dopt fit -c vision/finetune --data.path 'data/train-*.parquet'": "needs shards too",
-    "dopt chat my_model --prompt new.jpg": "needs an export; tests/recipes/test_use_job.py runs such commands",
-    "dopt predict my_model new_photos": "needs an export too",
+    "dopt chat my_model --prompt new.jpg": "needs an export; tests/recipes/test_use_job.py asks one of texts",
+    "dopt predict my_model new_photos": "needs an export too; tests/recipes/test_evaluation.py predicts",
     "make gpu": "needs a GPU",
     "python -m benchmarks.gpu --rows diloco": "needs a GPU; tests/benchmarks/test_gpu_program.py adds `--device cpu`",
     "make gpu DEVICE=cpu": "takes long; tests/benchmarks/test_gpu_program.py runs one row of its program",
@@ -138,7 +139,11 @@ def test_a_command_outside_the_blocks_runs_as_typed(page, line):
 def test_a_recipe_trains_with_the_options_in_the_text(page, options):
     if "--model.quantize" in options and QUANTIZES.args[0]:
         pytest.skip(QUANTIZES.kwargs["reason"])
-    if options.startswith("--trainer."):
+    if options == "--model.compile true" and not FULL:
+        pytest.skip("compiling takes minutes; set FULL=1")
+    if page.stem == "finetune_vision":
+        task = recipe_jobs.job("vision/finetune")
+    elif options.startswith("--trainer."):
         prepare("")
         task = "-c config.yaml"
     else:
