@@ -7,53 +7,19 @@ and whether that of the labels is in doubt. What it cannot decide is refused wit
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 from urllib.parse import unquote
 
 from .data_sets.choice import OPTIONS, meant
 from .errors import InputError
-from .splits import split_in, split_of
+from .splits import split_of
+from .survey import OTHER, Marks, Survey
 from .wording import listed
 
-Survey = defaultdict[str, Counter[str]]
-"""The number of rows with each value, by the column."""
-OTHER = "..."
-"""Stands for a value that is no name: a list, a long text, or one among too many."""
-_LONGEST = 60
-_MOST = 2000
-_OF_SPLITS = re.compile(r"(data|sub)?_?sets?|partition|fold|usage|stage|phase", re.IGNORECASE)
 _DISCARDED = re.compile(r"(?i)(^|/)(_temp\w*|_?tmp|[^/]*\.tmp|[$#@]recycle(\.bin)?|recycler|#snapshot|_delta_log)/")
 _LOGS = {"Delta": "_delta_log", "Hudi": ".hoodie", "Iceberg": "metadata/*.metadata.json"}
-
-
-def survey_of(rows: Iterable[Mapping[str, Any]]) -> Survey:
-    """Count the values of some rows."""
-    survey: Survey = defaultdict(Counter)
-    for row in rows:
-        tally(survey, row)
-    return survey
-
-
-def tally(survey: Survey, row: Mapping[str, Any]) -> None:
-    """Count the values of a further row."""
-    for column, value in cells_of(row).items():
-        survey[column][value if len(survey[column]) < _MOST else OTHER] += 1
-
-
-def cells_of(row: Mapping[str, Any]) -> dict[str, str]:
-    """Return the cells of a row that are not empty as texts, also inner ones such as ``meta.split``."""
-    cells: dict[str, str] = {}
-    for column, value in row.items():
-        if isinstance(value, dict):
-            cells |= {f"{column}.{key}": cell for key, cell in cells_of(value).items()}
-        elif value not in (None, "") and value == value:  # pandas writes NaN into an empty cell
-            is_name = isinstance(value, str | int | float) and len(str(value)) <= _LONGEST
-            cells[column] = str(value).strip() if is_name else OTHER
-    return cells
 
 
 def partitions(folders: Iterable[str]) -> dict[str, str]:
@@ -65,23 +31,6 @@ def partitions(folders: Iterable[str]) -> dict[str, str]:
 def emptiness(column: str) -> str:
     """Say why a table gives no example."""
     return f"the column {column!r} is empty in all rows; fill it, or name others with --data.columns"
-
-
-def require_one_label(source: object, survey: Survey, fitting: list[str], inputs: object) -> None:
-    """Refuse rows that may have their label in several columns, unless those agree or the first is named as a label.
-
-    Args:
-        source: Names the rows.
-        survey: Of the rows.
-        fitting: The columns that are named like labels, with the one in use first.
-        inputs: The other columns for ``--data.columns``.
-    """
-    for other in fitting[1:]:
-        first, second = survey[fitting[0]], survey[other]
-        differs = len(second) > 1 and OTHER not in second and sorted(first.values()) != sorted(second.values())
-        if differs and ("label" not in fitting[0].lower() or ("label" in other and first.total() < second.total())):
-            advice = f"choose one, as with --data.columns '[{inputs},{other}]'"
-            raise InputError(f"{source}: both {fitting[0]!r} and {other!r} may have the labels; {advice}")
 
 
 @dataclass
@@ -98,6 +47,8 @@ class Account:
     """The split that an option asks for, by its use, if no file has that name."""
     roles: dict[str, str] = field(default_factory=dict)
     """The role of each file, folder or column."""
+    faults: list[str] = field(default_factory=list)
+    """The causes to name if nothing is left to train on."""
 
     def note(self, role: str, things: Iterable[object]) -> None:
         """Give a role to those of some files, folders or columns that have none yet."""
@@ -123,26 +74,44 @@ class Account:
                 advice = f"read it with a library for {kind}, and save the rows in another folder"
                 raise InputError(f"{folder}: is a {kind} table, whose files also have deleted rows; {advice}")
 
-    def split_column(self, source: object, survey: Survey, used: Collection[str | None], is_whole: bool = True) -> str:
-        """Return the column that has the splits, or the empty name.
+    def refuse_doubts(self, doubts: Sequence[str]) -> None:
+        """Stop at what might be a split or a label. An earlier run has settled it by its own rules."""
+        if self.judges and doubts:
+            raise InputError(doubts[0])
+
+    def refuse_unread(self, files: Sequence[object], advice: str) -> None:
+        """Stop at files that may list the splits."""
+        if files and self.split_by is None and self.split != "all":
+            doubt = f"{listed(files, 3)} may have splits, in a form that cannot be read"
+            self.refuse_doubts([f"{doubt}; {advice}, or pass --data.split_by none to train on all"])
+
+    def judge(
+        self, source: object, survey: Survey, used: Sequence[str], labels: Sequence[str] = (), is_whole: bool = True
+    ) -> Marks:
+        """Find the cells that name splits, and check the columns in use.
 
         Args:
             source: Names the rows.
             survey: Of the rows.
-            used: The columns with the inputs and the labels.
+            used: The columns with the inputs, and then that of the labels.
+            labels: The columns that are named like labels, with the one in use first; none if the user has chosen.
             is_whole: There are no further rows, as those of other shards.
 
         Raises:
-            InputError: several columns divide the rows differently.
+            InputError: several columns divide or label the rows differently.
         """
-        unused = [name for name in survey if name not in used]
-        found = [name for name in unused if _has_splits(name, survey[name], has_gaps(survey, name) or not is_whole)]
+        self.faults += map(emptiness, survey.empty.intersection(used))
+        _require_one_label(source, survey, [name for name in labels if name in survey.counts], ",".join(used[:-1]))
+        found = [name for name in survey.counts if name not in used and survey.has_splits(name, is_whole)]
         if self.split_by is not None:
-            found = [name for name in survey if name.lower() == self.split_by.lower()]
-        if len({_count(name, survey[name], "train") for name in found}) > 1:
-            raise InputError(f"{source}: {listed(map(repr, found))} have different splits; choose with --data.split_by")
+            found = [name for name in survey.counts if name.lower() == self.split_by.lower()]
         self.note("splits", map(repr, found))
-        return max(found, key=lambda name: len(survey[name]), default="")
+        if len({survey.flagged(name) for name in found} - {None}) == len(found):  # such as is_val next to is_test
+            return survey.marks(found)
+        choices = [survey.marks([name]) for name in found]
+        if len(set(map(survey.trained, choices))) > 1:
+            raise InputError(f"{source}: {listed(map(repr, found))} have different splits; choose with --data.split_by")
+        return max(choices, key=lambda marks: len(marks.cells))
 
     def uses(self, splits: Collection[str]) -> dict[str, str | None]:
         """Return ``train``, ``val``, ``test`` or ``None`` for each split, by the options or else by its name.
@@ -166,23 +135,19 @@ class Account:
         return uses
 
 
-def has_gaps(survey: Survey, column: str) -> bool:
-    """Check whether a column is empty in some rows."""
-    return survey[column].total() < max(counts.total() for counts in survey.values())
-
-
-def _count(column: str, counts: Counter[str], split: str) -> int:
-    return sum(counts[value] for value in counts if split_of(split_in(column, value)) == split)
-
-
-def _has_splits(column: str, counts: Counter[str], has_other_rows: bool) -> bool:
-    """Check for values that mark rows as held out, or for a column ``split``, which may do so with any values."""
-    if all(split_in(column, value) != value for value in counts):  # if most rows are "valid", that is their quality
-        return 2 * _count(column, counts, "val") <= counts.total()
-    kinds = set(map(split_of, counts))
-    plain = {split_of(value, alone=True) for value in counts}
-    has_training = (
-        "train" in plain or ("train" in kinds and None not in kinds) or (has_other_rows and None not in plain)
-    )
-    holds_out = bool(kinds & {"val", "test"}) and bool(has_training or _OF_SPLITS.fullmatch(column))
-    return OTHER not in counts and (holds_out or column.lower().endswith("split"))
+def _require_one_label(source: object, survey: Survey, fitting: list[str], inputs: str) -> None:
+    """Refuse rows that may have their label in several columns, unless those agree or the first is named as a label."""
+    if not fitting:
+        return
+    used, *others = fitting
+    kinds = {split_of(value, alone=True) for value in survey.counts[used]}
+    if {"train"} < kinds and None not in kinds:
+        advice = f"name the column of the labels with --data.columns '[{inputs},{others[0] if others else 'LABEL'}]'"
+        raise InputError(f"{source}: {used!r} has the names of splits; {advice}")
+    for other in others:
+        counts = survey.counts[other]
+        differs = len(counts) > 1 and OTHER not in counts and survey.groups(used) != survey.groups(other)
+        is_fuller = "label" in other.lower() and survey.counts[used].total() < counts.total()
+        if differs and ("label" not in used.lower() or is_fuller):
+            advice = f"choose one, as with --data.columns '[{inputs},{other}]'"
+            raise InputError(f"{source}: both {used!r} and {other!r} may have the labels; {advice}")

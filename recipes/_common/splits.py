@@ -13,7 +13,6 @@ _NAMES = {
 }
 _AROUND = "set|data|dataset|split|images|imgs|of|part"
 """Words that say nothing about the content of a split."""
-_FLAGS = dict.fromkeys(("1", "1.0", "true", "yes"), True) | dict.fromkeys(("0", "0.0", "false", "no"), False)
 
 
 def split_of(name: str, *, alone: bool = False) -> str | None:
@@ -30,14 +29,6 @@ def split_of(name: str, *, alone: bool = False) -> str | None:
         if any(re.fullmatch(f"({names})({_AROUND})?", word) for word in words):
             return split
     return None
-
-
-def split_in(column: str, value: str) -> str:
-    """Return the name of the split that a cell means. That is its value, except in a column such as ``is_train``."""
-    split = value.lower() in _FLAGS and split_of(re.sub(r"(?i)^(is|in|for)|image|img", "", column), alone=True)
-    if not split or _FLAGS[value.lower()]:
-        return split or value
-    return "test" if split == "train" else "train"
 
 
 def _words(name: str) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import unicodedata
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -18,7 +19,7 @@ from numpy.typing import ArrayLike
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import suffix, walk
 
-from .._common.account import Account, emptiness
+from .._common.account import Account
 from .._common.data_sets import layouts
 from .._common.labels import label_name
 from .._common.splits import split_of, split_of_path
@@ -32,6 +33,11 @@ from .tables import Tables
 
 __all__ = ["Folder", "Picture", "examine", "fingerprint", "read", "scan"]
 
+_LEVELS = ("--data.labels CLASS/", "--data.labels '*/CLASS/'")
+_NAMED = 10
+"""Files that a message names."""
+_DAMAGED = 1000
+"""Damaged images that a message names."""
 _SAMPLE = 100
 """About so many images stand for all, where reading all would take too long."""
 _DARK = 16
@@ -63,12 +69,17 @@ class Folder:
     """What may not be meant."""
     left_out: dict[str, list[str]] = field(default_factory=dict)
     """Files that are not used, by the reason."""
-    cause: str = ""
-    """Why the tables or shards give no image, if that is known."""
 
     def leave_out(self, reason: str, file: object) -> None:
         """Note a file that is not used."""
         self.left_out.setdefault(reason, []).append(str(file))
+
+    def notes(self) -> list[str]:
+        """Name the files that are not used; of damaged images, each."""
+        return [
+            f"left out {len(files)} file(s) {reason}: {listed(files, _DAMAGED if 'read' in reason else _NAMED)}"
+            for reason, files in self.left_out.items()
+        ]
 
     def labels(self) -> set[str]:
         """Return the labels of all splits."""
@@ -78,7 +89,7 @@ class Folder:
         """Raise an error that says what was left out, if no image remains."""
         if not any(self.splits.values()):
             causes = (f"{len(files):,} file(s) {why}, such as {files[0]}" for why, files in self.left_out.items())
-            raise RefusalError(self.cause or "; ".join([message, *causes]))
+            raise RefusalError("; ".join([message, *causes, *self.account.faults[:1]]))
 
     def skip_labels(self, labels: Sequence[str], reason: str = "with a label of --data.ignore_labels") -> None:
         """Leave out the images with these labels."""
@@ -122,14 +133,22 @@ class Rules(NamedTuple):
     """The options that decide the classes in a folder."""
 
     labels: str | None = None
-    """A table with files and classes."""
+    """A table with files and classes, or the level of the classes, such as ``*/CLASS/``."""
     columns: Sequence[str] | None = None
     """The names of these two columns; ``None`` recognizes the usual ones."""
     classes: Sequence[str] = ()
     """Names of folders that are classes, although they look like splits."""
     ignored: Sequence[str] = ()
-    level: int | None = None
-    """The number of folders above those of the classes, if the user has said it."""
+
+    @property
+    def level(self) -> int | None:
+        """The number of folders above those of the classes, if the user has said it."""
+        return self.labels.count("*") if self.labels and re.fullmatch(r"(\*/)*CLASS/?", self.labels) else None
+
+    @property
+    def table(self) -> str | None:
+        """The table of labels, if the user has named one."""
+        return self.labels if self.level is None else None
 
 
 def scan(root: Path, rules: Rules, account: Account | None = None) -> Folder:
@@ -175,12 +194,11 @@ def places_of(
     account = folder.account
     kept = {name: name.rpartition("/")[0] for name in names if account.keeps(name)}
     by_folder = layouts.places(set(kept.values()), rules.classes, depth)
-    doubts = layouts.doubts_about_splits(by_folder, rules.classes, depth)
     # img2dataset numbers its folders, and writes a table next to each.
     numbered = {file for file in others if file.stem.isdigit() and others[file].removesuffix(".parquet") in by_folder}
     metadata = {file for file in others if file.stem.lower() == "metadata" and suffix(file) in (".jsonl", ".parquet")}
     known = Tables(list(kept), others, rules.columns, account)
-    given = [known.required(Path(rules.labels).expanduser())] if rules.labels else []
+    given = [known.required(Path(rules.table).expanduser())] if rules.table else []
     near = known.near(root, depth, metadata)
 
     of_folders = {split for split, _ in by_folder.values()}
@@ -189,10 +207,11 @@ def places_of(
     if "train" in map(split_of, set(splits.values())) and not of_folders:
         kept = {name: kept[name] for name in kept if name in splits}
     has_table = given or any(table.label and table.has_header and table.file in others for table in near)
+    doubts: list[str] = []
     if account.judges and (rules.level is not None or not (has_table or rules.columns)):
-        by_folder = layouts.deeper(
-            {path: by_folder[path] for path in kept.values()}, rules.classes, rules.level, doubts
-        )
+        wanted = {path: by_folder[path] for path in kept.values() if by_folder[path][1] not in rules.ignored}
+        wanted, doubts = layouts.judged(wanted, rules.classes, rules.level, account, _LEVELS)
+        by_folder |= wanted
     places = {name: by_folder[path] for name, path in kept.items()}
 
     classes = {label for split, label in places.values() if split == "train" and label}
@@ -213,7 +232,7 @@ def places_of(
         places = _by_tables(folder, known, tables) if tables else places
     elif account.judges:
         known.complete(places, classes, tables)
-    folder.doubts += [] if folder.tables else doubts
+    account.refuse_doubts([] if folder.tables else doubts)
 
     used = {table.file.resolve() for table in (given + near if account.judges else folder.tables)}
     for file in (file for file in others if not used or file.resolve() not in used):
@@ -238,9 +257,6 @@ def _by_tables(folder: Folder, known: Tables, tables: Sequence[LabelTable]) -> d
             if label_name(first.label) != label_name(row.label):
                 raise RefusalError(f"{row.place}: {name} has a different class in {first.place}")
             found[name] = row if row.split else first
-    if not found:
-        causes = (f"{table.file}: {emptiness(name)}" for table in tables for name in table.empty_columns())
-        folder.cause = next(causes, "")
     folder.classes_from = listed(f"{table.file} ({table.key}, {table.label})" for table in folder.tables)
     # Only an earlier run takes its splits from these tables alone.
     own = {name: split_of(row.split or "") for name, row in found.items() if not folder.account.judges}

@@ -18,10 +18,12 @@ from typing import Any
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import Table, lines, read_table, suffix
 
-from .._common.account import Account, cells_of, require_one_label, survey_of
+from .._common.account import Account
 from .._common.data_sets.formats import table_rows
 from .._common.labels import label_name, single_label
-from .._common.splits import split_in, split_of, split_of_path
+from .._common.splits import split_of, split_of_path
+from .._common.survey import Survey
+from .._common.unread import split_of_list
 from .._common.wording import listed
 from .lists import read_list
 from .masks import is_mask
@@ -131,38 +133,31 @@ class LabelTable:
             )
         return self
 
-    def empty_columns(self) -> list[str]:
-        """Return those of the files and of the classes that no row has a value in."""
-        filled = survey_of(self._rows.values())
-        return [name for name in (self.key, self.label) if name and name not in filled]
-
     def rows(self, account: Account, with_labels: bool = True) -> Iterator[Row]:
         """Read the rows. A split comes from its column, or else from the name of the table."""
-        survey = survey_of(self._rows.values() if account.judges else ())
+        survey = Survey(self._rows.values() if account.judges else ())
         if len(self.fitting) > 1:
             advice = f"choose one, as with --data.columns '[{self.fitting[1]},{self.label or 'LABEL'}]'"
             raise RefusalError(f"{self.file}: both {self.fitting[0]!r} and {self.fitting[1]!r} name images; {advice}")
-        if with_labels and self._columns is None:
-            require_one_label(self.file, survey, [*columns_among(survey, LABELS)], self.key)
+        used = [self.key or "", self.label or ""]
+        labels = [*columns_among(survey.counts, LABELS)] if with_labels and self._columns is None else []
         is_chosen = account.split_by is None or self.file.match(account.split_by)
-        judge = replace(account, split_by=None) if is_chosen else account
-        column = judge.split_column(self.file, survey, [self.key, self.label])
-        column = column if account.judges else column_among(self._table.header[::-1], SPLITS) or ""
-        account.note(
-            "unused columns", (repr(name) for name in survey if with_labels and name not in (self.key, self.label))
-        )
-        default = (split_of(self.file.name) if is_chosen else None) or (column and account.judges and "train") or None
-        for place, row in self._rows.items() if with_labels or column or default else ():
+        marks = (replace(account, split_by=None) if is_chosen else account).judge(self.file, survey, used, labels)
+        account.note("unused columns", (repr(name) for name in survey.counts if with_labels and name not in used))
+        default = split_of_list(self.file) if is_chosen else None
+        if marks.cells or marks.rest:
+            default = default or "train"
+        column = None
+        if not account.judges:
+            column = column_among(self._table.header[::-1], SPLITS)
+            default = split_of(self.file.name)
+        for place, row in self._rows.items() if with_labels or default else ():
             try:
                 file, label = (self._text(row, name) for name in (self.key, self.label if with_labels else None))
             except ValueError as error:
                 raise RefusalError(f"{place}: {error}") from error
-            yield Row(
-                place,
-                file.replace("\\", "/"),
-                label,
-                split_in(column, cells_of(row).get(column, "") if column else "") or default,
-            )
+            split = self._text(row, column) or marks.split_in(row) or default
+            yield Row(place, file.replace("\\", "/"), label, split)
 
     def _text(self, row: dict[str, Any], column: str | None) -> str:
         if column and suffix(self.file) in _OF_OBJECTS:

@@ -3,54 +3,44 @@
 from __future__ import annotations
 
 import glob
-import json
 import re
-from collections.abc import Collection
-from contextlib import suppress
 from pathlib import Path
 
-from lightning_dopt.files import Table, lines, read_text, suffix, walk
+from lightning_dopt.files import Table, lines, suffix, walk
 
+from .._common import unread
 from .._common.splits import split_of
 from .reading import SUFFIXES, is_image
 
-_ABOUT_IMAGES = re.compile(r"split|partition|label|annot|meta|list|^images\.", re.IGNORECASE)
-_PATH = re.compile(rf"(?i)(?![\da-f-]+ \S+/)([^\t,;]+?(?:{'|'.join(SUFFIXES)})\b|[^\t,;]+/[^\s,;]+|[^\s,;]+)|\S+")
+_PATH = re.compile(rf"(?i)(?!(?:[\da-f-]+ )+\S+/)([^\t,;]+?(?:{'|'.join(SUFFIXES)})\b|[^\t,;]+/[^\s,;]+|[^\s,;]+)|\S+")
 """The first cell of a line. It may have spaces, unless it is an id before a path."""
-_JSON_VALUE = re.compile(r'"(?:[^"\\\n]|\\.)*"|\d+')
-_SAMPLE = 2_000_000
-"""The characters of a JSON file that tell whether it names images."""
 
 
-def is_list(name: str, suffixes: Collection[str] = (".txt", ".lst", ".list", ".mat")) -> bool:
+def is_list(name: str) -> bool:
     """Check whether a file may name splits or labels. Only its content tells whether it does."""
     file = name.rpartition("/")[2]
-    return suffix(file) in suffixes and bool(split_of(file) or _ABOUT_IMAGES.search(file))
+    is_plain = suffix(file) in (".txt", ".lst", ".list", ".mat")
+    return is_plain and bool(unread.split_of_list(Path(file)) or unread.ABOUT_DATA.search(file))
 
 
-def beside(root: Path) -> list[Path]:
-    """Return the lists and tables next to a folder, and those in its neighbors that are no other sets of images."""
+def about(root: Path) -> list[Path]:
+    """Return the files next to a folder that may list its images, also in neighbors that are no other sets of images."""
     parent = root.parent if root.name not in ("", "..") else root / ".."
-    found = [
-        parent / name
-        for pattern in ("*", "*/*")
-        for name in glob.glob(f"{pattern}.[tlmcj][xsia][tsvo]*", root_dir=parent)
-    ]
-    found = [
-        file
-        for file in found
-        if is_list(file.name) or is_list(file.name, [".json"]) or suffix(file) in (".csv", ".tsv")
-    ]
-    neighbors = {file.parent for file in found if not _ABOUT_IMAGES.search(file.parent.name)} - {parent}
-    sets = {folder for folder in neighbors if any(is_image(file.suffix) for file in walk(folder, []))}
+    found = [parent / name for name in glob.glob("*/*.[tlmc][xsa][tv]", root_dir=parent)]
+    sets = {
+        folder for folder in {file.parent for file in found} if any(is_image(file.suffix) for file in walk(folder, []))
+    }
+    found = [*unread.beside(root), *(file for file in found if file.parent not in sets)]
     # Next to train/, test.csv is about test/, whose images may have the same names.
     taken = {None, *(split_of(each.name) for each in parent.iterdir() if each.is_dir())} if split_of(root.name) else ()
-    return sorted(file for file in found if file.parent not in sets and split_of(file.name) not in taken)
+    return [file for file in found if split_of(file.name) not in taken]
 
 
 def read_list(file: Path) -> Table:
     """Open a list as a table whose columns are named by their positions, from ``"0"``."""
     texts = {number: text.strip() for number, text in enumerate(_lines(file), 1) if text.strip()[:1] not in "#"}
+    if len(texts) > 2 and texts[min(texts)].isdigit() and not texts[max(texts)].isdigit():
+        del texts[min(texts)]  # the number of rows
     rows = [_cells(text, r"\s*[\t,;]\s*| +") for text in texts.values()]
     if len(set(map(len, rows))) > 1:  # labels such as "Boeing 707"
         rows = [_cells(text, r"\s*[\t,;]\s*") for text in texts.values()]
@@ -61,14 +51,6 @@ def read_list(file: Path) -> Table:
         paths = {cells[0]: cells[-1] for _, cells in read_list(ids).rows} if ids.exists() else {}
         rows = [[paths.get(cells[0], cells[0]), *cells[1:]] for cells in rows]
     return Table(header, 0, "", zip(texts, rows, strict=True))
-
-
-def values_in_json(file: Path) -> set[str]:
-    """Return the first keys, texts and whole numbers of a JSON file of any shape; none if it cannot be read."""
-    with suppress(ValueError, OSError):
-        found = set(_JSON_VALUE.findall(read_text(file, size=_SAMPLE)))
-        return {value if value.isdigit() else json.loads(value) for value in found}
-    return set()
 
 
 def _cells(text: str, gap: str) -> list[str]:

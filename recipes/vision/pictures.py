@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -54,10 +53,6 @@ from .images import PackedImages, Picture, counts_of, has_label, select
 from .loading import LabeledImages, SeekingLoader
 from .sheet import contact_sheet
 
-_NAMED = 10
-"""Files that a message names."""
-_DAMAGED = 1000
-"""Damaged images that a message names."""
 _DRAWN = 40
 """Classes on a contact sheet."""
 
@@ -184,7 +179,7 @@ class PictureFolder(VersionedData):
         self._look_ahead(stage, earlier.rules_of_export(module) if only_evaluates else None)
         folder = self._find(stage)
         if self.trainer is None or self.trainer.local_rank == 0:  # a warning would be shown on the first node only
-            for note in [*_left_out(folder), *folder.doubts]:
+            for note in folder.notes() + folder.doubts:
                 print(f"warning: {printable(note)}", file=sys.stderr)
         lines = self._summary(folder)
         if stage == "test":
@@ -286,15 +281,13 @@ class PictureFolder(VersionedData):
         unnamed = {*(self._given or ()), *self.ignore_labels}.difference(*found.classes.values())
         if self.began_earlier or any(map(str.isdigit, unnamed)):  # the model or the options know classes by number
             found.classes = {}
-        level = self.labels.count("*") if self.labels and re.fullmatch(r"(\*/)*CLASS/?", self.labels) else None
-        table = self.labels if level is None else None
-        rules = folders.Rules(table, self.columns, self._given or (), self.ignore_labels, level)
+        rules = folders.Rules(self.labels, self.columns, self._given or (), self.ignore_labels)
         if not self._is_packed:
             return folders.scan(Path(path).expanduser(), rules, account)
         if self.weights is not None:
             raise InputError(f"--data.weights={self.weights}: is for folders of image files, and {path} has shards")
         version = max(self.rules, is_for_test)
-        options = shard_index.Options(self.columns, self.check, True, table is not None, version, split_by)
+        options = shard_index.Options(self.columns, self.check, True, rules.table is not None, version, split_by)
         return shards.scan(found, options, self.cache, rules, account)
 
     def _tested_elsewhere(self) -> np.ndarray:
@@ -359,7 +352,7 @@ class PictureFolder(VersionedData):
         counts = {split: counts_of(own) for split, own in self.splits.items()}
         names = list(dict.fromkeys([*self.classes, *counts["test"]]))
         width = max(map(len, ["class", *names]))
-        lines = [*self._summary(folder), *_left_out(folder), *(f"warning: {doubt}" for doubt in folder.doubts)]
+        lines = [*self._summary(folder), *folder.notes(), *(f"warning: {doubt}" for doubt in folder.doubts)]
         lines += ["", f"{'class':<{width}}" + "".join(f"{s:>9}" for s in counts)]
         lines += [f"{name:<{width}}" + "".join(f"{count[name]:>9,}" for count in counts.values()) for name in names]
         rows = {}
@@ -511,14 +504,6 @@ def _checked_policy(aa: str | None) -> str | None:
             f"--data.aa {aa}: timm has no such policy; try rand-m9-mstd0.5, augmix-m3 or original"
         ) from error
     return aa
-
-
-def _left_out(folder: Folder) -> list[str]:
-    """Name the files that are not used; of damaged images, each."""
-    return [
-        f"left out {len(files)} file(s) {reason}: {listed(files, _DAMAGED if 'read' in reason else _NAMED)}"
-        for reason, files in folder.left_out.items()
-    ]
 
 
 def _origin(pictures: Sequence[Picture], folder: Folder) -> str:

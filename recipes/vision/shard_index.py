@@ -26,10 +26,11 @@ from torch.utils.data import get_worker_info
 from lightning_dopt.errors import RefusalError
 from lightning_dopt_command import atomic
 
-from .._common.account import Account, cells_of, partitions, require_one_label, survey_of
+from .._common.account import Account, partitions
 from .._common.data_sets import formats
 from .._common.data_sets.cache import Entry, fill, key_of
-from .._common.splits import split_in, split_of, split_of_path
+from .._common.splits import split_of, split_of_path
+from .._common.survey import Survey, cells_of
 from .._common.wording import listed
 from .._common.workers import Bar
 from .._earlier import images as earlier
@@ -37,7 +38,7 @@ from .._earlier.runs import RULES
 from . import labels, lists, reading, shard_rows
 from .images import ENTRY, hash_of
 
-_VERSION = 4
+_VERSION = 5
 """Raise it when the same shard may give another index."""
 _CHUNK = 32
 """Rows that are in memory at once. Without ``check``, only the first so many are decoded."""
@@ -184,13 +185,13 @@ def _write(options: Options, entry: Entry, plain: Path) -> None:
 
 def _splits(file: Path, options: Options, about: About, rows: list[tuple[str, dict[str, str]]]) -> list[str]:
     """Judge the columns by the cells of all rows. Return the split of each row: by a column, or else the one that it has."""
-    survey = survey_of(cells for _, cells in rows if options.rules > 1 and options.needs_labels)
-    used = [name for name, role in about.columns.items() if role != "unused columns"]
-    fitting = [] if options.columns else list(labels.columns_among(survey, labels.LABELS))
-    require_one_label(file, survey, fitting, next((name for name in used if about.columns[name] == "inputs"), ""))
-    if column := Account(split_by=options.split_by).split_column(file, survey, used, is_whole=False):
-        about.columns[column] = "splits"
-    return [split_in(column, cells.get(column, "")) or split for split, cells in rows]
+    survey = Survey(cells for _, cells in rows if options.rules > 1 and options.needs_labels)
+    inputs = next((name for name, role in about.columns.items() if role == "inputs"), "")
+    fitting = [] if options.columns else list(labels.columns_among(survey.counts, labels.LABELS))
+    account = Account(split_by=options.split_by)
+    marks = account.judge(file, survey, [inputs, about.label_column or ""], fitting, is_whole=False)
+    about.columns |= {name: "splits" for name in survey.counts if repr(name) in account.roles}
+    return [marks.split_in(cells) or split for split, cells in rows]
 
 
 def _require_classes(file: Path, options: Options, about: About) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
@@ -16,6 +16,7 @@ from lightning_dopt.errors import RefusalError
 from .._common.account import Account, emptiness
 from .._common.data_sets import layouts
 from .._common.data_sets.choice import Selection, Source, rows_in_slices
+from .._common.data_sets.names import may_be_classes
 from .._common.errors import InputError
 from .._common.labels import common_order
 from .._common.splits import split_of
@@ -42,7 +43,7 @@ def scan(found: Selection, options: Options, cache: str | None, rules: folders.R
     for split in folder.splits:
         if archives := [(source, index) for source, index in indexed if index.about.keys and source.split == split]:
             _read_as_folder(folder, archives, rules)
-    if rules.labels is not None and not folder.tables:
+    if rules.table is not None and not folder.tables:
         raise InputError(f"--data.labels: is for folders of image files, and {indexed[0][0].file} is a shard")
     labeled = [index.about for _, index in indexed if not index.about.keys]
     for about in labeled:
@@ -59,16 +60,29 @@ def scan(found: Selection, options: Options, cache: str | None, rules: folders.R
         folder.classes_from = f"{len(labeled):,} file(s)"
     _join(folder, indexed)
     if labeled and labeled[0].label_column and folder.labels() == {""}:
-        folder.cause = f"{indexed[0][0].file}: {emptiness(labeled[0].label_column)}"
+        account.faults.append(emptiness(labeled[0].label_column))
+    if account.split is None:
+        account.refuse_doubts(_doubts_about_training(found, folder.labels()))
     folder.skip_labels([""], "without a class")
     advice = "" if labeled or folder.tables else " in a folder of a class, or in a table (--data.labels)"
     folder.refuse_empty(f"{listed((source.file for source in found.sources), 3)}: no usable image{advice}")
     return folder
 
 
+def _doubts_about_training(found: Selection, labels: Collection[str]) -> list[str]:
+    """Name the shards that would be joined for training, although their names may be those of splits."""
+    names = [source.name for source in found.sources if source.split == "train"]
+    joined = found.chosen.get("train", "")
+    if may_be_classes(names) and "train" not in map(split_of, labels):
+        return [f"{listed(names)} may be different splits; name one in --data.path, or pass --data.split all"]
+    if "+" in joined and not split_of(joined):
+        return [f"the shards have several splits; name those to train on, as in --data.split {joined}"]
+    return []
+
+
 def _read_as_folder(folder: Folder, archives: Indexed, rules: folders.Rules) -> None:
     """Give the images of archives the classes and splits that they have when all are unpacked into one folder."""
-    depth = layouts.depth_of_root([index.about.keys for _, index in archives], rules.classes, folder.doubts)
+    depth = layouts.depth_of_root([index.about.keys for _, index in archives], rules.classes, folder.account.judges)
     names = [name for _, index in archives for name in index.about.keys]
     others = {index.folder / place: name for _, index in archives for name, place in index.about.others.items()}
     # A table of labels lies within the data's folder, although the images may all lie deeper.
@@ -106,7 +120,6 @@ def _naming_tables(folder: Folder, archives: Indexed) -> Iterator[None]:
         error.args = (renamed(str(error)),)
         raise
     folder.doubts = list(map(renamed, folder.doubts))
-    folder.cause = renamed(folder.cause)
     folder.classes_from = folder.classes_from and renamed(folder.classes_from)
 
 

@@ -13,12 +13,11 @@ from lightning_dopt.files import suffix
 
 from .._common.account import Account
 from .._common.data_sets.layouts import Place
-from .._common.splits import names_of_splits, split_of
-from .._common.wording import listed
+from .._common.splits import split_of
+from .._common.unread import ABOUT_DATA, beside, unread_lists
 from . import lists
 from .labels import Finder, LabelTable, Row, file_names, is_table, naming_images, tables_among
 
-_OF_SPLITS = re.compile(r"(train|val|test|data|[\W_])*splits?[\W_\d]*", re.IGNORECASE)
 _PRECEDENCE = ("train", None, "val", "test")
 
 
@@ -34,7 +33,7 @@ class Tables:
 
     def __init__(self, names: list[str], others: Mapping[Path, str], columns: Sequence[str] | None, account: Account):
         self._names, self._others, self._columns, self._account = names, others, columns, account
-        self._json_beside: list[Path] = []
+        self._beside: set[Path] = set()
 
     @cached_property
     def _images(self) -> set[str]:
@@ -55,12 +54,13 @@ class Tables:
             *(file for file, name in self._others.items() if is_table(name) and name.count("/") <= depth + 1),
         }
         if self._account.judges:
-            files.update(
-                file for file, name in self._others.items() if lists.is_list(name) and self._account.keeps(name)
-            )
-            beside = lists.beside(root) if root.is_dir() else []
-            self._json_beside = [file for file in beside if suffix(file) == ".json"]
-            files.update(file for file in beside if suffix(file) != ".json")
+            self._others = {file: name for file, name in self._others.items() if self._account.keeps(name)}
+            near = lists.about(root) if root.is_dir() else []
+            self._beside = {*near}.intersection(beside(root) if near else ())
+            files.update(file for file in (*self._others, *near) if lists.is_list(file.name))
+            # A file such as train.parquet may be a large set of other data.
+            described = (file for file in near if suffix(file) in (".csv", ".tsv") or ABOUT_DATA.search(file.name))
+            files.update(file for file in described if is_table(file.name))
         found = tables_among(sorted(files), self._columns, self._images) if files else []
         return [table for table in found if table.fitting or table.file in self._others]
 
@@ -91,29 +91,35 @@ class Tables:
                 "other folds (--data.split_by)", (file for file in folds if folds[file] not in ([], first))
             )
             folds = {file: own for file, own in folds.items() if own in ([], first)}
-        if not folds and not of_folders and self._account.split_by is None:
-            self._refuse_unknown_lists()
         self._account.note("splits", folds)
         chosen = [pair for file in folds for pair in rows[file]]
+        if not of_folders and len({split for _, split in chosen}) < 2:
+            self._refuse_unread({*folds, *(table.file for table in tables if table.label)})
+        if not of_folders and not chosen and self._account.split_by is None:
+            chosen = self._by_prefixes()
         return dict(sorted(chosen, key=lambda pair: _PRECEDENCE.index(split_of(pair[1]))))
 
-    def _refuse_unknown_lists(self) -> None:
-        data = [file for file in self._others if suffix(file) in (".txt", ".csv", ".json", ".mat", ".npy", ".pkl")]
-        splits = names_of_splits(file.stem for file in data)
-        stems = splits if len(set(splits.values())) > 1 else ()
-        named = [file for file in data if file.stem in stems or _OF_SPLITS.fullmatch(file.stem)]
-        if named := named or list(filter(self._divides, data + self._json_beside)):
-            advice = "list their paths in train.txt and test.txt, or pass --data.split_by none to train on all"
-            names = listed((self._others.get(file, file) for file in named), 3)
-            raise RefusalError(f"{names} may have splits, in a form that cannot be read; {advice}")
+    def _by_prefixes(self) -> list[tuple[str, str]]:
+        """Return the split of each image if all are named so, as ``train_1.jpg`` and ``test_1.jpg`` are."""
+        prefixes = [re.split(r"[\W\d_]", name.rpartition("/")[2], maxsplit=1)[0] for name in self._names]
+        kinds = set(map(split_of, set(prefixes)))
+        if None in kinds or not {"train"} < kinds:
+            return []
+        self._account.note("splits", ["the names of the images"])
+        return list(zip(self._names, prefixes, strict=True))
 
-    def _divides(self, file: Path) -> bool:
-        """Check for a JSON file that names some of the images, and a held-out split by its own name or by a value."""
-        if not lists.is_list(file.name, [".json"]) or file.stem.casefold() in self._images:
-            return False
-        values = lists.values_in_json(file)
-        splits = {split_of(file.name), *(split_of(value, alone=True) for value in values if value.isalpha())}
-        return bool(splits & {"val", "test"} and naming_images(values, self._images))
+    def _refuse_unread(self, followed: Collection[Path]) -> None:
+        def are_images(words: set[str]) -> object:
+            stems = {word.rpartition(".")[0] for word in words}  # the images may have been converted
+            return naming_images(words, self._images) or naming_images(stems, self._images)
+
+        stems = {file.stem.casefold() for file in followed}
+        inside, near = (
+            {file for file in files if (stem := file.stem.casefold()) not in stems and stem not in self._images}
+            for files in (self._others, self._beside)
+        )
+        found = [self._others.get(file, file) for file in unread_lists(inside, near, are_images)]
+        self._account.refuse_unread(found, "list their paths in train.txt and test.txt")
 
     def complete(self, places: dict[str, Place], classes: Collection[str], tables: Sequence[LabelTable]) -> None:
         """Give the held-out images that lie in no folder of a class the class that a table has.

@@ -58,6 +58,9 @@ def _parser() -> Options:
         help="larger values push weights towards 0 and 1 (default: 6, and 4 for llm/finetune)",
     )
     add("--columns", nargs="+", help="the columns of a table, as for --data.columns")
+    add("--labels", help="the table or the level of folders with the classes of images, as for --data.labels")
+    add("--classes", nargs="+", help="all classes, as for --data.classes")
+    add("--ignore_labels", nargs="+", help="labels that mean no class, as for --data.ignore_labels")
     add("--split", help="the splits to weigh, as for --data.split")
     add("--split_by", help="the column or the lists that have the splits, as for --data.split_by")
     add("--encoding", help="the encoding of text files")
@@ -102,9 +105,10 @@ def _source(args: argparse.Namespace, option: str, path: str, **splits: str | No
     options = {"per_file": args.per == "file", "columns": args.columns, "encoding": args.encoding, **splits}
     try:
         if args.recipe == "vision/finetune":
-            source = sources.read_images(path, args.columns, **splits)
+            rules = {"labels": args.labels, "columns": args.columns, "classes": args.classes or ()}
+            source = sources.read_images(path, **splits, **rules, ignored=args.ignore_labels or ())
         elif args.recipe == "llm/classify":
-            source = sources.read_labeled(path, **options)
+            source = sources.read_labeled(path, classes=args.classes, ignore_labels=args.ignore_labels, **options)
         else:
             source = sources.read_texts(path, model=args.model, context=args.context, **options)
     except (ValueError, OSError) as error:
@@ -164,7 +168,7 @@ def main(words: list[str] | None = None) -> None:
             _weigh(args)
     except (RefusalError, OSError) as error:
         # The readers name the options of `dopt fit`.
-        message = re.sub(r"--data\.(?=columns|encoding|context|split)", "--", str(error))
+        message = re.sub(r"--data\.(?=columns|encoding|context|split|labels|classes|ignore_labels)", "--", str(error))
         parser.error(printable(message.replace("--model.name", "--model")))
 
 

@@ -18,7 +18,6 @@ from lightning_dopt.pretrained import causal_lm
 from .._common.account import Account
 from .._common.data_weights import Item, id_of_file, id_of_record
 from .._common.errors import InputError
-from .._common.wording import listed
 
 _EXCERPT = 200
 _BATCH = 32
@@ -36,19 +35,16 @@ class Source:
     """For each example, the index of its item."""
 
 
-def read_images(
-    path: str, columns: list[str] | None = None, split: str | None = None, split_by: str | None = None
-) -> Source:
+def read_images(path: str, split: str | None = None, split_by: str | None = None, **rules: Any) -> Source:
     """Read the training images of a folder, as ``vision/finetune`` does."""
     from ..vision import folders, holdout, reading
 
     root = Path(path).expanduser()
-    folder = folders.scan(root, folders.Rules(columns=columns), Account(split=split, split_by=split_by))
+    folder = folders.scan(root, folders.Rules(**rules), Account(split=split, split_by=split_by))
+    folder.skip_labels(rules.get("ignored", ()))
     folders.examine(folder, root, check=True)
     folder.leave_out_copies(holdout.contents(folder.splits, reads_all=False))
-    for reason, files in folder.left_out.items():
-        warnings.warn(f"left out {len(files)} file(s) {reason}: {listed(files)}", stacklevel=1)
-    for doubt in folder.doubts:
+    for doubt in folder.notes() + folder.doubts:
         warnings.warn(doubt, stacklevel=1)
     images = folder.splits["train"]
     return Source(

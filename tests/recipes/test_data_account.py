@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import warnings
 from collections import Counter
 from pathlib import Path
@@ -9,9 +10,12 @@ from pathlib import Path
 import pytest
 from lightning.pytorch import Trainer
 
+from recipes._earlier.runs import RULES
 from recipes.llm.classify import LabeledTexts
 from recipes.llm.data import TextFolder
 from recipes.llm.finetune import TextData
+from recipes.vision.pictures import PictureFolder
+from tests.support.image_folders import write_tar
 from tests.support.layouts import MODEL, advised, image, images, sizes, texts, write
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -55,10 +59,17 @@ def refusal(read, **options) -> str:
         ({"meta": [{"split": "train"}, {"split": "dev"}]}, [6, 6, 0]),
         ({"is_train": [1, 1, 0]}, [8, 0, 4]),
         ({"isTest": [False, False, True], "split": ["train", "train", "test"]}, [8, 0, 4]),
+        ({"is_train": [1, 1, None]}, [8, 0, 4]),
+        ({"Test?": ["", "", "x"]}, [8, 0, 4]),
+        ({"Use for training": ["Y", "Y", "N"]}, [8, 0, 4]),
+        ({"is_val": [0, 1, 0], "is_test": [0, 0, 1]}, [4, 4, 4]),
+        ({"train": [1, 0, 0], "val": [0, 1, 0], "test": [0, 0, 1]}, [4, 4, 4]),
+        ({"stage": ["early development", "adult"], "test": ["pcr", "antigen"]}, [12, 0, 0]),
         ({"is_valid": [False, False, True]}, [8, 4, 0]),
         ({"is_valid": [True, True, False]}, [12, 0, 0]),
         ({"dataset": ["vienna", "graz"], "about": ["web development", "a test", "food"]}, [12, 0, 0]),
         ({"about": ["web development", "a test"]}, [12, 0, 0]),
+        ({"name": ["Train", "Test", "Bus", "Car", "Ship", "Tram"]}, [12, 0, 0]),
         ({"split": ["default"], "passed_test": [0, 1]}, [12, 0, 0]),
     ],
 )
@@ -80,6 +91,52 @@ def test_options_choose_among_the_splits_of_a_column(kind: str) -> None:
     assert sizes(read(**advised(said, 1))) == sizes(read(split="all")) == [12, 0, 0]
     assert "--data.val_split" in refusal(read, split="train", val_split="dev")
     assert "--data.split_by" in refusal(read, split_by="fold")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("column", "values"),
+    [
+        ("partition", [0, 1, 2]),
+        ("split_id", [0, 1, 2]),
+        ("set", ["tr", "va", "te"]),
+        ("subset", ["train", "query", "gallery"]),
+        ("is_train", [1, 0, "#N/A"]),
+        ("split", ["train", "test", 20 * "a note "]),
+        ("is_train", ["WAHR", "FALSCH", "FALSCH"]),
+    ],
+)
+def test_splits_with_other_names_are_asked_for(kind: str, column: str, values: list) -> None:
+    read = reader(kind, **{column: list(map(str, values))})
+    assert "--data.split A+B" in refusal(read)
+    assert [number for number, _ in read(split=str(values[0]))["train"]] == [0, 1, 6, 7]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_rows_below_a_merged_cell_are_not_taken_for_training(kind: str) -> None:
+    read = reader(kind, split=["train", "", "", "test", "", ""])
+    assert "'empty'" in refusal(read)
+    assert [sizes(read(split=split)) for split in ("train", "train+empty")] == [[2, 0, 2], [10, 0, 2]]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_two_folds_of_one_size_differ(kind: str) -> None:
+    read = reader(kind, first=["train", "test"], second=["test", "train"])
+    assert "--data.split_by" in refusal(read)
+    assert read(split_by="first")["train"] == read(split_by="second")["test"]
+
+
+@pytest.mark.parametrize("kind", ["texts", "table", "shard"])
+def test_two_columns_of_labels_with_equal_counts_differ(kind: str) -> None:
+    read = reader(kind, label="target", category=["a", "b"])
+    assert read(**advised(refusal(read)))["train"] == list(enumerate(LABELS))
+
+
+@pytest.mark.parametrize("kind", ["texts", "table", "shard"])
+def test_splits_are_no_labels(kind: str) -> None:
+    read = reader(kind, label="target", category=["train", "train", "test"])
+    found = read(**advised(refusal(read)))
+    assert (sizes(found), {label for _, label in found["train"]}) == ([8, 0, 4], {"cat", "dog"})
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -136,7 +193,8 @@ def test_a_table_that_contradicts_the_folders_is_chosen_or_not() -> None:
         ("{label}/clip{k}", "read"),
         ("site_{half}/{label}", "refused"),
         ("202{half}/{label}", "refused"),
-        ("{place}/{label}", "warned"),
+        ("{place}/{label}", "refused"),
+        ("{label}/{label}-{place}", "read"),
     ],
 )
 def test_the_level_of_the_classes(pattern: str, outcome: str, capsys) -> None:
@@ -146,10 +204,132 @@ def test_the_level_of_the_classes(pattern: str, outcome: str, capsys) -> None:
         assert images("set")["train"] == list(enumerate(LABELS))
         assert "warning" not in capsys.readouterr().err
         return
-    said = refusal(lambda: images("set")) if outcome == "refused" else images("set") and capsys.readouterr().err
+    said = refusal(lambda: images("set"))
     assert images("set", **advised(said, 1))["train"] == list(enumerate(LABELS))
     assert {label for _, label in images("set", **advised(said))["train"]}.isdisjoint(LABELS)
     assert "warning" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("outer", ["fold{}", "site_{}"])
+def test_the_level_of_the_classes_of_documents(outer: str) -> None:
+    for k, label in enumerate(LABELS):
+        write(f"set/{outer.format(k // 6)}/{label}/{k}.txt", f"t{k}")
+    if outer == "fold{}":
+        assert texts("set")["train"] == list(enumerate(LABELS))
+        return
+    assert "--data.classes" in refusal(lambda: texts("set"))
+    assert texts("set", classes=["cat", "dog"])["train"] == list(enumerate(LABELS))
+    assert Counter(label for _, label in texts("set", classes=["site_0", "site_1"])["train"]) == {
+        "site_0": 6,
+        "site_1": 6,
+    }
+
+
+@pytest.mark.parametrize(("top", "inner"), [(("cat", "dog"), ("rome", "oslo")), (("rome", "oslo"), ("cat", "dog"))])
+def test_the_level_of_the_classes_in_several_archives(top: tuple, inner: tuple) -> None:
+    for k, name in enumerate(top):
+        write_tar(Path(f"set/{name}.tar"), {f"{name}/{own}/1.png": image(2 * k + j) for j, own in enumerate(inner)})
+    said = refusal(lambda: images("set"))
+    for number, classes in enumerate((top, inner)):
+        assert Counter(label for _, label in images("set", **advised(said, number))["train"]) == dict.fromkeys(
+            classes, 2
+        )
+
+
+def test_a_folder_that_may_be_a_split_or_a_class_is_asked_for() -> None:
+    for k, label in enumerate([*LABELS, "test"]):
+        write(f"set/{label}/{k}.png", image(k))
+        write(f"other/{'extra' if label == 'test' else f'train/{label}'}/{k}.png", image(k))
+    assert images("set", **advised(refusal(lambda: images("set"))))["train"] == list(enumerate(LABELS))
+    assert sizes(images("set", classes=["cat", "dog", "test"])) == [13, 0, 0]
+    assert "pass it as --data.path" in refusal(lambda: images("other"))
+    assert images("other/train")["train"] == list(enumerate(LABELS))
+    assert sizes(images("other", classes=["extra", "train"])) == [13, 0, 0]
+
+
+def test_shards_that_may_be_splits_are_not_joined() -> None:
+    for k, (tar, stem) in enumerate([("train", "clean"), ("extra", "blur")]):
+        write_tar(Path(f"tars/{tar}.tar"), {f"{LABELS[j]}/{j}.png": image(j) for j in (2 * k, 2 * k + 1)})
+        write(
+            f"set/{stem}-00000-of-00001.parquet", [{"image": image(j), "label": LABELS[j]} for j in (2 * k, 2 * k + 1)]
+        )
+    assert sizes(images("tars", **advised(refusal(lambda: images("tars"))))) == [4, 0, 0]
+    assert sizes(images("set", **advised(refusal(lambda: images("set"))))) == [4, 0, 0]
+    assert (
+        images("tars/train.tar")
+        == images("set", split="clean")
+        == {"train": [(0, "cat"), (1, "dog")], "val": [], "test": []}
+    )
+
+
+@pytest.mark.parametrize("path", ["set", "set/images"])
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("train_test_split.xlsx", b"PK\3\4"),
+        ("test_idx.npy", b"\x93NUMPY"),
+        ("splits/test", ["cat/0.png"]),
+        ("splits/test/files.txt", ["cat/0.png"]),
+        ("split.yaml", ["test:", "- cat/0.png"]),
+        ("test.txt", ["cat/0.jpg"]),
+        ("test.txt", "cat/0.png\ncat/caf\xe9.png".encode("latin-1")),
+        ("division.csv", ["train,test", "1.png,0.png", "2.png,"]),
+    ],
+)
+def test_any_file_that_may_list_held_out_images_stops_a_run(path: str, name: str, content) -> None:
+    for k, label in enumerate(LABELS):
+        write(f"set/images/{label}/{k}.png", image(k))
+    write(f"set/{name}", content)
+    assert sizes(images(path, **advised(refusal(lambda: images(path))))) == [12, 0, 0]
+
+
+@pytest.mark.parametrize("kind", [LabeledTexts, TextData])
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("test_ids.txt", ["r8", "r9"]),
+        ("splits/test.txt", ["r8", "r9"]),
+        ("splits.csv", ["id,split", "r0,train", "r1,train", "r8,test"]),
+        ("split.json", '{"train": [0, 1], "test": [8]}'),
+        ("test_idx.npy", b"\x93NUMPY"),
+    ],
+)
+def test_a_list_of_held_out_rows_stops_a_run(kind: type, name: str, content) -> None:
+    rows = [{"id": f"r{k}", "text": f"t{k}", "label": label} for k, label in enumerate(LABELS)]
+    rows = rows if kind is LabeledTexts else [row | {"prompt": row["text"], "completion": "a"} for row in rows]
+    write("set/a.jsonl", rows)
+    write(f"set/{name}", content)
+    said = refusal(lambda: texts("set/a.jsonl", kind))
+    assert sizes(texts("set/a.jsonl", kind, **advised(said))) == [12, 0, 0]
+    write("set/train.jsonl", rows[:8])
+    assert sizes(texts("set/train.jsonl", kind)) == [8, 0, 0]
+    write("set/a.jsonl", [row | {"split": "train" if k < 8 else "test"} for k, row in enumerate(rows)])
+    assert sizes(texts("set/a.jsonl", kind)) == [8, 0, 4]
+
+
+@pytest.mark.parametrize("place", ["set", "set/docs"])
+def test_a_list_of_held_out_documents_stops_a_run(place: str) -> None:
+    for k, label in enumerate(LABELS):
+        write(f"set/docs/{label}/{k}.txt", f"t{k}")
+    write(f"{place}/test.txt", ["cat/0.txt", "dog/1.txt"])
+    assert sizes(texts("set/docs", **advised(refusal(lambda: texts("set/docs"))))) == [12, 0, 0]
+
+
+def test_files_of_other_data_stop_no_run() -> None:
+    write("set/a.csv", [{"id": k, "text": f"t {k}", "label": label} for k, label in enumerate(LABELS)])
+    for k, label in enumerate(LABELS):
+        write(f"set/photos/{label}/p{k}.png", image(k))
+    write("set/test.csv", [{"id": k, "text": f"t {k}"} for k in range(12)])
+    write("set/val.txt", ["The 2 of them met in room 7."])
+    write("set/playlists/splits.json", '{"test": [1, 2]}')
+    write("set/test.npy", b"\x93NUMPY")
+    assert sizes(texts("set/a.csv")) == sizes(images("set/photos")) == [12, 0, 0]
+
+
+def test_an_object_with_a_list_for_each_split_is_followed() -> None:
+    rows = [{"text": f"t{k}", "label": label} for k, label in enumerate(LABELS)]
+    write("a.json", json.dumps({"train": rows[:8], "test": rows[8:]}))
+    assert sizes(texts("a.json")) == [8, 0, 4]
 
 
 @pytest.mark.parametrize("names", [["train_ids.npy", "test_ids.npy"], ["splits.json"]])
@@ -218,6 +398,76 @@ def test_the_file_that_the_splits_were_cut_from_adds_nothing(kind: type, cache: 
             assert sizes(texts("set", kind, cache=cache)) == [6, 2, 4]
     write("set/test.jsonl", rows[4:6] + rows[8:])
     assert [number for number, _ in texts("set", kind, cache=cache)["train"]] == [0, 1, 2, 3]
+
+
+def test_the_document_that_the_splits_were_cut_from_is_refused() -> None:
+    lines = [f"line {k}" for k in range(20)]
+    for name, own in {"all": lines, "train": lines[:10], "test": lines[10:]}.items():
+        write(f"set/{name}.txt", own)
+    assert "all.txt has every line of" in refusal(lambda: TextData("set")._read(MODEL))
+    Path("set/all.txt").unlink()
+    train, _ = TextData("set", val_fraction=0.0)._read(MODEL)
+    assert MODEL.tokenizer.decode(train.row(0)[0], skip_special_tokens=True).splitlines() == lines[:10]
+
+
+def test_a_test_file_without_labels_holds_out_its_texts() -> None:
+    write("set/train.csv", [{"text": f"t{k}", "label": label} for k, label in enumerate(LABELS)])
+    write("set/test.csv", [{"id": k, "text": f"t{k}"} for k in range(8, 16)])
+    assert texts("set")["train"] == list(enumerate(LABELS[:8]))
+
+
+def test_validation_on_all_rows_of_training_is_named() -> None:
+    for name in ("a", "b"):
+        write(f"{name}.jsonl", [{"prompt": f"q{k}", "completion": "a"} for k in range(3)])
+    assert "3 example(s) for validation are also trained on" in TextData("a.jsonl", val_path="b.jsonl").preview(MODEL)
+
+
+def private(path: str, rules: int = RULES, **options) -> list[int]:
+    data = TextData(path, **options)
+    data.private = True
+    data._take(rules)
+    return [len(split) for split in data._read(MODEL)]
+
+
+@pytest.mark.parametrize("held_out", ["val", "test"])
+def test_a_private_run_stops_at_a_copy_of_a_held_out_row(held_out: str) -> None:
+    rows = [{"prompt": f"q{k}", "completion": "a"} for k in range(6)]
+    write("set/train.jsonl", rows)
+    write(f"set/{held_out}.jsonl", [{"prompt": "q5", "completion": "b"}])
+    with pytest.raises(ValueError, match=r"train\.jsonl, line 6: .*remove such rows"):
+        private("set", val_fraction=0.0)
+    assert private("set", rules=1, val_fraction=0.0)[0] == 6
+    write("set/train.jsonl", rows[:5])
+    assert private("set", val_fraction=0.0)[0] == 5
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [{"prompt": f"q{k % 2}", "completion": f"a{k}"} for k in range(10)],
+        10 * [{"text": "a sentence of 28 characters."}],
+    ],
+)
+def test_a_private_run_holds_out_nothing_that_it_trains_on(rows: list) -> None:
+    write("a.jsonl", rows)
+    write("b.jsonl", [{"prompt": "q7", "completion": "a"}])
+    said = refusal(lambda: private("a.jsonl", context=64))
+    assert "--data.val_path" in said
+    everything = sum(private("a.jsonl", rules=1, context=64))
+    assert private("a.jsonl", context=64, val_fraction=float(advised(said)["val_fraction"])) == [everything, 0]
+    assert private("a.jsonl", context=64, val_path="b.jsonl") == [everything, 1]
+
+
+def test_a_stored_run_is_asked_nothing() -> None:
+    for k, label in enumerate(LABELS):
+        write(f"set/{('rome', 'oslo')[k // 6]}/{label}/{k}.png", image(k))
+        write(f"docs/{('rome', 'oslo')[k // 6]}/{label}/{k}.txt", f"t{k}")
+    write("test_idx.npy", b"\x93NUMPY")
+    photos, documents = PictureFolder("set", val_fraction=0.0), LabeledTexts("docs", val_fraction=0.0)
+    for data in (photos, documents):
+        data._take(1)
+    photos.setup("fit")
+    assert photos.classes == sorted(documents._read(MODEL)[0].examples.about["labels"]) == ["oslo", "rome"]
 
 
 def test_rows_that_are_all_held_out_can_be_trained_on() -> None:

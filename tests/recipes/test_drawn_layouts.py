@@ -21,7 +21,8 @@ DISTRACTIONS = {
     "about": lambda k: ("web development", "a test", "food")[k % 3],
     "width": lambda k: 2,
     "passed_test": lambda k: k % 2,
-    "category": lambda k: "xyz"[k // 2 % 3] if k else "w",
+    "stage": lambda k: ("early development", "adult")[k % 2],
+    "category": lambda k: "xy"[k // 2 % 2] if k else "y",
 }
 
 
@@ -34,7 +35,7 @@ def data_sets(draw) -> list[tuple[int, str, str]]:
     return [(40 - k, *pair) for k, pair in zip(draw(st.permutations(range(len(pairs)))), pairs, strict=True)]
 
 
-def write_rows(draw, root: str, truth: list, inputs, ending: str, ways: list[str]) -> None:
+def write_rows(draw, root: str, truth: list, inputs, ending: str, ways: list[str], repeats: bool = True) -> None:
     """Write the rows with their splits in a column, a flag, files or partitions."""
     names = {split: draw(st.sampled_from(own)) for split, own in SPELLINGS.items()}
     has_val = any(split == "val" for *_, split in truth)
@@ -42,22 +43,30 @@ def write_rows(draw, root: str, truth: list, inputs, ending: str, ways: list[str
     column = draw(st.sampled_from(["split", "set", "Usage", "part"]))
     label = draw(st.sampled_from(["label", "class", "target"]))
     others = draw(st.lists(st.sampled_from(sorted(DISTRACTIONS)), unique=True, max_size=3))
+    yes, no = draw(st.sampled_from([(1, 0), (True, False), ("Y", "N"), ("x", "")]))
     files = {}
     for k, (number, name, split) in enumerate(truth):
         row = {other: DISTRACTIONS[other](k) for other in others} | inputs(number) | {label: name}
         flag = int(split == "train")
-        row |= {"column": {column: names[split]}, "is_train": {"is_train": flag}}.get(way, {})
+        flags = {f"is_{own}": yes if own == split else no for own in SPELLINGS}
+        cells = {"column": {column: names[split]}, "is_train": {"is_train": flags["is_train"]}, "flags": flags}
+        row |= cells.get(way, {})
         places = {"files": names[split], "split=": f"{column}={names[split]}/a", "is_train=": f"is_train={flag}/a"}
         files.setdefault(f"{root}/{places.get(way, 'a')}.{ending}", []).append(row)
+    held = [(number, name) for number, name, split in truth if split != "train"]
+    if way == "files" and held and repeats and draw(st.booleans()):  # a held-out example is repeated
+        number, name = draw(st.sampled_from(held))
+        trained = files[f"{root}/{names['train']}.{ending}"]
+        trained.append(trained[0] | inputs(number) | {label: name})
     for file, rows in files.items():
         write(file, rows)
 
 
-def require_truth(read, truth: list) -> None:
+def require_truth(read, truth: list, doubt: str = "may have the labels") -> None:
     try:
         found = read()
     except RefusalError as error:
-        assert "may have the labels" in str(error)  # noqa: PT017  no other doubt is drawn
+        assert doubt in str(error)  # noqa: PT017  no other doubt is drawn
         return
     assert found == {use: sorted(each[:2] for each in truth if each[2] == use) for use in SPELLINGS}
 
@@ -66,7 +75,7 @@ def require_truth(read, truth: list) -> None:
 @given(data_sets(), st.data())
 def test_texts(truth: list, data) -> None:
     ending = data.draw(st.sampled_from(["csv", "jsonl", "parquet"]))
-    ways = ["column", "is_train", "files", "split=", "is_train="]
+    ways = ["column", "is_train", "flags", "files", "split=", "is_train="]
     with tempfile.TemporaryDirectory() as root:
         write_rows(data.draw, root, truth, lambda number: {"text": f"t{number}"}, ending, ways)
         write(f"{root}/{data.draw(st.sampled_from(['_temporary', '.trash', 'tmp']))}/a.csv", ["text,label", "t99,cat"])
@@ -89,22 +98,30 @@ def test_images(truth: list, data) -> None:
             write(f"{root}/{holder.format(number % 2)}{names[number]}.png", image(number))
         if layout == "lists":
             place = draw(st.sampled_from(["", "meta/", "../", "../splits/"]))
+            ending = draw(st.sampled_from([".txt", ".txt", "list01.txt", ".csv", ".yaml", ""]))
             line = draw(st.sampled_from(["{}", "{}.png", "{}.png 3", "./{}.png\t1"]))
             for use in {split for *_, split in truth}:
-                file = f"{root}/{place}{draw(st.sampled_from(SPELLINGS[use]))}.txt"
+                file = f"{root}/{place}{draw(st.sampled_from(SPELLINGS[use]))}{ending}"
                 write(file, [line.format(names[number]) for number, _, split in truth if split == use])
         elif layout == "table":
             key = draw(st.sampled_from(["file", "photo", "image_id"]))
-            ways = ["column", "is_train", "files"]
+            ways = ["column", "is_train", "flags", "files"]
             write_rows(
-                draw, root, truth, lambda number: {key: f"{number}.png"}, draw(st.sampled_from(["csv", "jsonl"])), ways
+                draw,
+                root,
+                truth,
+                lambda number: {key: f"{number}.png"},
+                draw(st.sampled_from(["csv", "jsonl"])),
+                ways,
+                False,
             )
         elif layout == "shards":
-            ways = ["column", "is_train", "files", "split=", "is_train="]
+            ways = ["column", "is_train", "flags", "files", "split=", "is_train="]
             write_rows(draw, root, truth, lambda number: {"image": image(number)}, "parquet", ways)
         write(f"{root}/$RECYCLE.BIN/99.png", image(99))
         write(f"{root}/labels.txt", ["cat", "dog"])
         write(f"{parent}/test_scores.csv", ["step,loss", "1,0.5"])
         if layout != "shards" and draw(st.booleans()) and not (layout == "lists" and ".." in place):
             path = shutil.make_archive(f"{parent}/all", "tar", parent, "set")
-        require_truth(lambda: images(path, cache=f"{parent}/.cache"), truth)
+        doubt = "may have splits" if layout == "lists" else "may have the labels"
+        require_truth(lambda: images(path, cache=f"{parent}/.cache"), truth, doubt)

@@ -59,7 +59,11 @@ def tiny(name: str = "resnet10t", **options) -> Finetune:
         ("a/1 b/2 test/a/3", "a1 b2||a3", ""),
         ("train/a/1 train/b/2 later/a/3 later/b/4", "a1 b2||", "left out 2 file"),
         ("train/a/1 train/b/2 test/unknown/3", "a1 b2||unknown3", "only testing has the class(es) 'unknown'"),
-        ("bus/1 train/2", "bus1 train2||", "'train' is treated as a class"),
+        ("bus/1 train/2", "bus1 train2||", ""),
+        ("invalid/1 valid/2", "invalid1 valid2||", ""),
+        ("a/1 b/2 a/test/3", "a1 b2||a3", ""),
+        ("is_train=1/a/1 is_train=1/b/2 is_train=0/a/3", "a1 b2||a3", ""),
+        ("a/train_1 b/train_2 a/test_3", "atrain_1 btrain_2||atest_3", ""),
         ("train/bus/1 train/train/2 val/train/3", "bus1 train2|train3|", ""),
         ("freight_train/1 test_tube/2 cat/3", "cat3 freight_train1 test_tube2||", ""),
         ("freight_train/1 toy_train/2", "freight_train1 toy_train2||", ""),
@@ -123,6 +127,14 @@ def test_a_doubtful_table_is_refused(table: str, said: str) -> None:
     Path("a.csv").write_text(table)
     with pytest.raises(ValueError, match=f"^a.csv, {said}"):
         found(labels="a.csv")
+
+
+def test_a_split_with_an_unknown_name_is_refused() -> None:
+    save("x/1 y/1 y/2")
+    Path("a.csv").write_text("file,label,split\nx/1.png,a,train\ny/1.png,b,train\ny/2.png,a,later")
+    with pytest.raises(ValueError, match=r"'split', a\.csv has the splits 'later', 'train'"):
+        found(labels="a.csv")
+    assert found(labels="a.csv", split="train") == "a1 b1||"
 
 
 @pytest.mark.parametrize("mode", ["L", "RGB", "I;16", "P", "CMYK"])

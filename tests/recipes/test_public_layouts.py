@@ -137,7 +137,31 @@ def lesions() -> dict:
     return truth(val="train", test="train")
 
 
-@pytest.mark.parametrize("layout", [food, birds, textures, dogs, pets, aircraft, tiny_imagenet, scenes, lesions])
+def products() -> dict:
+    save("{number}_final/{k}_0.JPG")
+    for split, own in {"train": ("train", "val"), "test": ("test",)}.items():
+        rows = listed("{k} {k} {number} {number}_final/{k}_0.JPG", *own)
+        write(f"set/Ebay_{split}.txt", ["image_id class_id super_class_id path", *rows])
+    return truth(lambda k, name: f"{k % 3 + 1}_final", val="train")
+
+
+def fashion() -> dict:
+    save("img/Tee_{number}/img_{k}.jpg")
+    rows = [f"img/Tee_{k % 3 + 1}/img_{k}.jpg      {split}" for k, _, split in ROWS]
+    write("set/Eval/list_eval_partition.txt", ["12", "image_name  evaluation_status", *rows])
+    return truth(lambda k, name: f"Tee_{k % 3 + 1}")
+
+
+def actions() -> dict:
+    save("images/{name}/v_{k}.jpg")
+    write("set/ucfTrainTestlist/trainlist01.txt", listed("{name}/v_{k}.jpg {number}", "train", "val"))
+    write("set/ucfTrainTestlist/testlist01.txt", listed("{name}/v_{k}.jpg", "test"))
+    return truth(val="train")
+
+
+@pytest.mark.parametrize(
+    "layout", [food, birds, textures, dogs, pets, aircraft, tiny_imagenet, scenes, lesions, products, fashion, actions]
+)
 def test_a_public_set_trains_as_it_is_published(layout) -> None:
     expected = layout()
     assert images("set") == expected

@@ -204,6 +204,24 @@ def test_what_is_held_out_is_not_weighed(recipe: str, capsys) -> None:
     assert len(read("--split_by none")[0]) == 6
 
 
+@pytest.mark.parametrize(
+    ("options", "classes"),
+    [
+        ("--labels */CLASS/ --ignore_labels test", {"cat", "dog"}),
+        ("--classes oslo rome test", {"oslo", "rome", "test"}),
+    ],
+)
+def test_the_options_that_settle_the_classes(options: str, classes: set[str], capsys) -> None:
+    for k, folder in enumerate(["oslo/cat", "oslo/dog", "rome/cat", "rome/dog", "test/more"]):
+        write(f"set/{folder}/{k}.png", image(k))
+    words = ["vision/finetune", "--path", "set", "--trusted", "set", "--accelerator", "cpu"]
+    with pytest.raises(SystemExit, match="2"):
+        main(words)
+    assert "--ignore_labels" in capsys.readouterr().err
+    _complete(args := _parser().parse_args([*words, *options.split()]))
+    assert set(_read(args)[0].labels) == classes
+
+
 def test_the_trusted_head_needs_labels(capsys) -> None:
     with pytest.raises(SystemExit, match="2"):
         main(["llm/finetune", "--path", "a", "--trusted", "b", "--method", "trusted"])

@@ -16,7 +16,7 @@ from ..errors import InputError
 from ..splits import split_of
 from ..wording import listed
 from .card import Card
-from .names import doubts_about_count, may_be_classes, series_in, splits_by_names
+from .names import doubts_about_count, series_in, splits_by_names
 
 OPTIONS = {"train": "--data.split", "val": "--data.val_split"}
 
@@ -152,8 +152,6 @@ def _doubts_about_training(splits: dict[str, list[str]], sources: list[Source], 
         joined = "+".join(filter(None, [trained, others[0]]))
         yield f"left out the split(s) {listed(others)}; to train on one, pass --data.split {joined}"
     names = [source.name for source in sources if source.split == "train"]
-    if may_be_classes(names):
-        yield f"training joins {listed(names)}; if they are different splits, name only one in --data.path"
     series = series_in(names)
     if len(series) > 1:
         yield f"training joins {listed(series)}; --data.config chooses a subfolder, and --data.split a name"

@@ -54,20 +54,30 @@ def class_names(file: Path) -> dict[str, list[str]]:
 def table_rows(file: Path) -> Iterator[dict[str, Any]]:
     """Yield the rows of a parquet or Arrow file. A ``ClassLabel`` has its name, and nothing is decoded."""
     names = {column: dict(enumerate(own)) for column, own in class_names(file).items()}
+    for _, rows in batches_of_rows(file):
+        for row in rows:
+            yield row | {column: known.get(row[column]) for column, known in names.items()}  # -1 means no class
+
+
+def batches_of_rows(file: Path, size: int = _BATCH) -> Iterator[tuple[dict[bytes, bytes], list[dict[str, Any]]]]:
+    """Yield the rows of a parquet or Arrow file as they are stored, each batch after the metadata of the schema."""
     with blaming(file), file.open("rb") as stream:
-        for batch in _batches(file, stream)[1]:
-            for row in batch.to_pylist():
-                yield row | {column: known.get(row[column]) for column, known in names.items()}  # -1 means no class
+        for batch in _batches(file, stream, size)[1]:
+            for start in range(0, len(batch), size):
+                yield batch.schema.metadata or {}, batch.slice(start, size).to_pylist()
 
 
-def _batches(file: Path, stream: BinaryIO) -> tuple[Any, Iterator[Any]]:
+def _batches(file: Path, stream: BinaryIO, size: int = _BATCH) -> tuple[Any, Iterator[Any]]:
     """Return the schema and the batches. The stream of ``load_dataset`` would read a whole parquet file ahead."""
-    from pyarrow import ipc, parquet
+    from pyarrow import ipc, memory_map, parquet
 
     if format_of(file) == "parquet":
         table = parquet.ParquetFile(stream, buffer_size=1 << 20, pre_buffer=False)
-        return table.schema_arrow, table.iter_batches(_BATCH)
-    batches = ipc.open_stream(stream)
+        return table.schema_arrow, table.iter_batches(size, use_threads=False)
+    if stream.read(6) == b"ARROW1":
+        reader = ipc.open_file(memory_map(str(file)))
+        return reader.schema, map(reader.get_batch, range(reader.num_record_batches))
+    batches = ipc.open_stream(memory_map(str(file)))
     return batches.schema, batches
 
 

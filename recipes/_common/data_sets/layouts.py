@@ -9,20 +9,21 @@ from functools import cache
 from itertools import count
 from pathlib import PurePosixPath
 
-from ..errors import InputError
+from ..account import Account, partitions
 from ..splits import split_of, split_of_path
+from ..survey import Survey
 from ..wording import listed
 
 Place = tuple[str, str | None]
 """The split of an image, and its class if a folder names one."""
 FIGURES = 3
 """The images that may lie next to the data, such as those of a README."""
-HOLDER = re.compile(r"(?i)(.*[\W_])?(fold|batch|shard|chunk|(jpeg)?images|imgs|photos|data)([\W_]?(part)?[\W_]?\d+)?")
+HOLDER = re.compile(r"(?i)(.*[\W_])?(fold|batch|shard|chunk|(jpeg)?images|imgs?|photos|data)([\W_]?(part)?[\W_]?\d+)?")
 """The name of a folder that says nothing of what its images show."""
 _NUMBER = re.compile(r"\d+|(?<=[\W_])[a-zA-Z]$|(?<=[a-z])[A-Z]$")
 
 
-def depth_of_root(archives: Sequence[Sequence[str]], classes: Collection[str], doubts: list[str]) -> int:
+def depth_of_root(archives: Sequence[Sequence[str]], classes: Collection[str], judges: bool) -> int:
     """Count the folders around the data in archives with these images: ``tar -cf photos.tar photos`` adds one."""
     few = max(FIGURES, sum(map(len, archives)) // 10)
     # There may be millions of names, and the first archive often decides.
@@ -43,8 +44,8 @@ def depth_of_root(archives: Sequence[Sequence[str]], classes: Collection[str], d
         has_meaning = any(top in classes for top in roots) or len(set(map(split_of, roots))) > 1
         if has_meaning or outside > few:
             break
-        if len(roots) > 1:
-            doubts.append(f"the folders {listed(roots, 3)} hold the classes; if they are classes, set --data.classes")
+        if len(roots) > 1 and judges and not _is_series(roots):
+            break  # they are judged as if they were unpacked
     return depth
 
 
@@ -78,48 +79,66 @@ def places(paths: Collection[str], classes: Collection[str], depth: int) -> dict
     return {path: place(path, names) for path, names in zip(paths, folders, strict=True)}
 
 
-def deeper(found: dict[str, Place], classes: Collection[str], level: int | None, doubts: list[str]) -> dict[str, Place]:
-    """Correct :func:`places` where the first folders only hold those of the classes, as in ``fold1/cat`` and ``a/abbey``.
+def judged(
+    found: dict[str, Place], classes: Collection[str], level: int | None, account: Account, options: Sequence[str]
+) -> tuple[dict[str, Place], list[str]]:
+    """Correct :func:`places` by all levels of the folders, and return the doubts that an option must settle.
 
     Args:
         found: The place of each folder.
         classes: Names that are classes in any case.
         level: The number of folders above the classes, without those of splits; ``None`` judges them.
-        doubts: Is extended.
-
-    Raises:
-        InputError: the first folders are numbered and have the same subfolders, so either level may be meant.
+        account: Gets the folders within the classes.
+        options: The advice that chooses the first level, and that for the second.
     """
     rests = {path: f"/{path}/".partition(f"/{label}/")[2].rstrip("/") for path, (_, label) in found.items()}
     pairs = {(top, rests[path].partition("/")[0]) for path, (split, top) in found.items() if top and split == "train"}
     tops, inner = sorted({top for top, _ in pairs}), sorted({name for _, name in pairs})
-    if level == 0 or (level is None and (not pairs or "" in inner or set(tops) & set(classes))):
-        return found
-    if len(tops) > 1 and all(len(top) == 1 and name[:1] == top and name[1:3].isalpha() for top, name in pairs):
-        return {path: (split, rests[path] or None) for path, (split, _) in found.items()}
-    if level or all(map(HOLDER.fullmatch, tops)):
-        below = deeper(places({*rests.values()}, classes, 0), classes, level and level - 1, doubts)
-        return {
-            path: (below[rests[path]][0] if split == "train" else split, below[rests[path]][1])
-            for path, (split, _) in found.items()
-        }
-    if len(tops) > 1 and len({_NUMBER.sub("", name) for name in inner if not split_of(name, alone=True)}) > 1:
-        doubt = f"the classes may be {listed(tops, 3)} (--data.labels CLASS/) or {listed(inner, 3)} (--data.labels '*/CLASS/')"
-        is_series = len({_NUMBER.sub("", top) for top in tops}) == 1 and not re.match(
-            r"(?i)class|label|.{,3}$", tops[0]
-        )
-        if is_series and len(inner) < len(pairs):
-            raise InputError(f"{doubt}; choose one")
-        doubts.append(f"{doubt}; the first are used")
-    return found
+    is_open = level is None and bool(pairs) and "" not in inner and set(tops).isdisjoint(classes)
+    are_initials = all(len(top) == 1 and name[:1] == top and name[1:3].isalpha() for top, name in pairs)
+    if (level or is_open) and len(tops) > 1 and are_initials:
+        return {path: (split, rests[path] or None) for path, (split, _) in found.items()}, []
+    are_holders = all(HOLDER.fullmatch(top) or ("=" in top and split_of(top.partition("=")[0])) for top in tops)
+    if level or (is_open and (are_holders or set(inner) <= set(classes))):
+        below, doubts = judged(places({*rests.values()}, classes, 0), classes, level and level - 1, account, options)
+        for path, (split, top) in found.items():
+            own, label = below[rests[path]]
+            found[path] = (_held_out_by([top or ""]) or own if split == "train" else split), label
+        return found, doubts
+    doubts = _doubts_about_splits(pairs, classes)
+    kinds = {_NUMBER.sub("", name) for name in inner if not split_of(name, alone=True)}
+    if is_open and len(tops) > 1 and len(kinds) > 1:
+        account.note(f"folders within the classes (or {options[1]})", inner)
+        if len(inner) < len(pairs):  # either level sorts all images, as with photo/dog and sketch/dog
+            doubts.append(f"the classes may be {listed(tops, 3)} ({options[0]}) or {listed(inner, 3)} ({options[1]})")
+    for path, (split, label) in found.items():
+        found[path] = (_held_out_by(rests[path].split("/")) or split if split == "train" else split), label
+    return found, doubts
 
 
-def doubts_about_splits(found: dict[str, Place], classes: Collection[str], depth: int) -> list[str]:
-    """Name the first folders that are classes, although they are named like splits."""
-    paths = [(path.split("/")[depth:], label) for path, (split, label) in found.items() if split == "train"]
-    tops = {names[0] for names, label in paths if names[:1] == [label] != names[1:2]}
-    advice = "is treated as a class, not a split; if that is intended, set --data.classes"
-    return [f"the folder {top!r} {advice}" for top in sorted(tops - {*classes}) if split_of(top, alone=True)]
+def _held_out_by(folders: Sequence[str]) -> str | None:
+    """Return the split of folders such as ``test`` and ``is_train=0``."""
+    row = partitions(folders)
+    survey = Survey([row])
+    return survey.marks(list(filter(survey.flagged, survey.counts))).split_in(row) or split_of_path(folders, alone=True)
+
+
+def _doubts_about_splits(pairs: Collection[tuple[str, str]], classes: Collection[str]) -> list[str]:
+    """Name the classes that are named like splits, if two classes would remain as such a split."""
+    tops = {top for top, _ in pairs}
+    doubts = []
+    for top in sorted(tops.difference(classes)):
+        kind = split_of(top, alone=True)
+        remaining = {name for own, name in pairs if own == top} if kind == "train" else tops - {top}
+        if kind and len(remaining) > 1:
+            remedy = "pass it as --data.path" if kind == "train" else f"pass --data.ignore_labels '[{top}]'"
+            doubts.append(f"the folder {top!r} may be a split; if it is, {remedy}, and if not, set --data.classes")
+    return doubts
+
+
+def _is_series(names: Sequence[str]) -> bool:
+    """Check for numbered folders such as ``part1``, but not for numbered classes."""
+    return len({_NUMBER.sub("", name) for name in names}) == 1 and not re.match(r"(?i)class|label|.{,3}$", names[0])
 
 
 def _without_repetition(names: Sequence[str]) -> Sequence[str]:

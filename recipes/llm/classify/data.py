@@ -18,6 +18,7 @@ from lightning_dopt.files import read_text
 from lightning_dopt.lightning import rank_zero_info
 
 from ..._common.classifier import build_network
+from ..._common.data_sets import layouts
 from ..._common.data_sharing import PAD, can_compare, gather
 from ..._common.errors import InputError
 from ..._common.given_classes import spelled
@@ -93,6 +94,9 @@ class LabeledTexts(TextData):
         split_by: str | None = None,
     ) -> None:
         self.ignore_labels = [label_name(str(label)) for label in ignore_labels or ()]
+        self._given = None
+        if classes is not None:
+            self._given = [label_name(name) if isinstance(name, str) else name for name in classes]
         self._documents: dict[Path, str] = {}
         """The class of each file that is one example."""
         super().__init__(
@@ -113,9 +117,6 @@ class LabeledTexts(TextData):
             test_path=test_path,
             split_by=split_by,
         )
-        self._given = None
-        if classes is not None:
-            self._given = [label_name(name) if isinstance(name, str) else name for name in classes]
         if self._given is not None and not 2 <= len(set(self._given)) == len(self._given):
             raise InputError(f"--data.classes={classes}: must name at least two classes, each once")
         self.classes: list[str] = []
@@ -135,12 +136,24 @@ class LabeledTexts(TextData):
             if whole:
                 return {"train": found}
             return files.splits(path, found)
+        if self._account.judges:
+            documents = self._judged(files.root_of(path), documents)
         whole = whole or all(split != "train" for split, _ in documents.values())
         splits: dict[str, list[Path]] = {}
         for file, (split, label) in documents.items():
-            self._documents[file] = label
+            self._documents[file] = label_name(label or "")
             splits.setdefault("train" if whole else split, []).append(file)
         return splits
+
+    def _judged(self, root: Path, documents: dict[Path, layouts.Place]) -> dict[Path, layouts.Place]:
+        """Judge the levels of the folders as those of images are."""
+        folders = {file: file.parent.relative_to(root).as_posix() for file in documents}
+        wanted = {folders[file]: place for file, place in documents.items() if place[1] not in self.ignore_labels}
+        found = {folder: place for folder, place in wanted.items() if self._account.keeps(f"{folder}/")}
+        classes = list(map(str, self._given or ()))
+        found, doubted = layouts.judged(found, classes, None, self._account, 2 * ["list them in --data.classes"])
+        self._doubts += doubted
+        return {file: found.get(folders[file], documents[file]) for file in documents}
 
     def _is_list_of_classes(self, file: Path) -> bool:
         if file.stem.lower() not in ("classes", "categories", "labels"):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from lightning_dopt.files import FileError, lines, suffix
 
-from ..._common.labels import label_name
+from ..._common.data_sets.layouts import Place
 from ..._common.splits import names_of_splits
 from ..._common.wording import listed
 from ..finetune.files import format_of
@@ -18,7 +18,7 @@ from .records import LabeledColumns
 _UNLABELED = ("unsup", "unlabeled", "unlabelled")
 
 
-def by_folders(root: Path, files: list[Path], encoding: str | None) -> dict[Path, tuple[str, str]]:
+def by_folders(root: Path, files: list[Path], encoding: str | None) -> dict[Path, Place]:
     """Return the split and the class of each document; nothing if the files are not laid out so.
 
     The class is the outermost folder that is no split and that not all documents share.
@@ -36,11 +36,11 @@ def by_folders(root: Path, files: list[Path], encoding: str | None) -> dict[Path
         or any(_has_rows(file, encoding) for file in _probes(files, inner))
     ):
         return {}
-    found = {}
+    found: dict[Path, Place] = {}
     for file, names in inner.items():
         if names[0].lower() not in _UNLABELED:
             split = next((splits[name] for name in folders[file] if name in splits), "train")
-            found[file] = split, label_name(names[0])
+            found[file] = split, names[0]
     if others := [file for file in files if file not in found]:
         warnings.warn(
             f"{root}: {len(others):,} file(s) without a class are left out: {listed(others, 3)}", stacklevel=1

@@ -11,7 +11,6 @@ from typing import Any
 
 from lightning_dopt.errors import RefusalError
 
-from ..._common.account import Survey, require_one_label
 from ..._common.errors import InputError
 from ..._common.labels import as_number, label_name, single_label
 from ..finetune.messages import as_text, is_empty, normalized
@@ -100,12 +99,6 @@ class LabeledColumns(Columns):
         texts = next((each for each in (*_PAIRS, *zip(_TEXTS)) if present.issuperset(each)), None)
         label = next((name for name in LABELS if name in present), None)
         return [*texts, label] if texts and label else []
-
-    def judge(self, source: str, survey: Survey) -> list[str]:
-        """See :class:`Columns`."""
-        fitting = [name for label in LABELS for name in survey if normalized(name) == label and self.names is None]
-        require_one_label(source, survey, fitting, ",".join(self.fit(survey)[:-1]))
-        return super().judge(source, survey)
 
     def wanted(self, names: Sequence[str]) -> list[str]:
         """See :class:`Columns`."""

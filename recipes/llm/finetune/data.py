@@ -34,6 +34,7 @@ from ..._common.data_weights import DataWeights, Reader
 from ..._common.errors import InputError
 from ..._common.resuming import another_run, compare
 from ..._common.splits import NO_TEST_SPLIT, split_of, split_of_path
+from ..._common.survey import Marks
 from ..._common.wording import listed
 from ..._earlier.runs import VersionedData
 from . import cache, files, parallel, preview, private_data, rows, sources
@@ -150,6 +151,8 @@ class TextData(VersionedData):
     def _choose_files(self) -> None:
         self._account = Account(self.rules > 1, self.split_by, self._wanted.split)
         self._rules_of_files = self.rules
+        self._doubts: list[str] = []
+        """Are refused once it is known that the run is a new one."""
         found = sources.choose(self._paths, self.val_path, self._wanted, self._kept, self.began_earlier)
         self._account.inner = found.inner
         self._files = self._without_unrelated(found.train)
@@ -280,10 +283,10 @@ class TextData(VersionedData):
         has_config = paths == self._paths or hub.name_in(paths[0])
         config = self._wanted.config if has_config else None
         found = sources.for_testing(paths, config, self._kept, is_named, self.began_earlier and not is_named)
-        division = Division({"train": found.train, "val": found.val, "test": found.left_out}, self._records)
+        division = self._divided(found.train, found.val, found.left_out)
         # The options of training say nothing about the splits of other files.
         other = Account(self.rules > 1, "none" if self.split_by == "none" else None, split="train")
-        division.judge(self.path, self.columns, other if is_named else self._account)
+        division.judge(self.path, other if is_named else self._account)
         is_named |= all(split_of(Path(path).stem) == "test" and Path(path).is_file() for path in paths)
         use = next(filter(division.files_for, ("test", "val")), "train") if is_named else "test"
         chosen = division.files_for(use)
@@ -349,7 +352,8 @@ class TextData(VersionedData):
         self._choose_context(model)
         division = self._division()
         examples = self._examples(self._files, model, self.path, division, "train")
-        division.columns, division.column, division.uses, roles = examples.about["division"]
+        present, marks, division.uses, roles = examples.about["division"]
+        division.marks = Marks(*marks)
         self._account.roles = roles | self._account.roles
         self._overlap: list[str] = []
         self._validated = self._val_files if self.val_path else division.files_for("val")
@@ -361,7 +365,7 @@ class TextData(VersionedData):
             splits = self._hold_out(examples)
         for note in self._overlap:
             warnings.warn(note, stacklevel=1)
-        self._note_columns(examples, division.columns)
+        self._note_columns(examples, present)
         self._sample = model.tokenizer.decode(splits[0].row(0)[0])[:200]
         return splits
 
@@ -372,17 +376,25 @@ class TextData(VersionedData):
             with suppress(InputError):  # it may be on the hub, or on another machine
                 found = self._kept(path, "--data.test_path", whole=False)
                 tested |= set(found.get("test") or found.get("val") or found["train"]) - {*self._files}
-        return Division({"train": self._files, "val": self._val_files, "test": sorted(tested)}, self._records)
+        self._account.refuse_doubts(self._doubts)
+        return self._divided(self._files, self._val_files, sorted(tested))
+
+    def _divided(self, train: list[Path], val: list[Path], test: list[Path]) -> Division:
+        return Division({"train": train, "val": val, "test": test}, self._records, self.columns, self.encoding)
 
     def _training(self, division: Division, doubts: Counter[str]) -> Reader:
         """Judge the columns, and return a reader of the records that are not held out. It counts their copies as doubts."""
-        division.judge(self.path, self.columns, self._account)
+        survey = division.judge(self.path, self._account)
         read: Reader = partial(division.records, "train")
-        if self._account.judges and not self.private:  # no private example may depend on another
+        if self._account.judges:
+            advice = "give each split a file or a folder of its own, or name it in a column 'split'"
+            self._account.refuse_unread(division.unread_lists(self._paths, survey), advice)
             read = division.training(doubts)
         holds_out = division.uses or division.files["test"]
-        if holds_out and not division.faults and not any(any(read(file)) for file in self._files):
+        if holds_out and not self._account.faults and not any(any(read(file)) for file in self._files):
             raise InputError(f"{self.path}: all rows are held out; to train on them, pass --data.split all")
+        if self.private:
+            private_data.refuse_copies(self._files, partial(division.records, "train"), read)
         doubts.clear()
         return read
 
@@ -409,6 +421,8 @@ class TextData(VersionedData):
         """Divide examples into training and validation, such that no copy of a held-out text is trained on."""
         held_out = self._held_out(examples)
         copies = Copies(examples)
+        if self.private and self._account.judges:
+            private_data.refuse_overlap(examples, copies, held_out)
         if copies.count and held_out.any():
             note = f"{copies.count:,} document(s) are duplicates"
             # A share of all blocks would cover nearly all of a text that is repeated often.
@@ -447,7 +461,7 @@ class TextData(VersionedData):
             for file, state in _sizes_and_times(chosen).items():
                 if state != before[file]:
                     raise InputError(f"{file}: changed while it was being read; try again when it is complete")
-            divided = [division.columns, division.column, division.uses, self._account.roles]
+            divided = [division.present, division.marks, division.uses, self._account.roles]
             counts = {"used": self.columns.used, "doubts": self.columns.doubts}
             return {"files": list(map(str, chosen)), "division": divided, **counts}
 
@@ -456,7 +470,7 @@ class TextData(VersionedData):
             read = read if weights is None else weights.reader(chosen, read)
             self.columns.used.clear()
             self.columns.doubts.clear()
-            maker.write(parallel.with_progress(chosen, read), folder, source, about, division.faults)
+            maker.write(parallel.with_progress(chosen, read), folder, source, about, self._account.faults)
 
         folder = self._cache_folder(chosen)
         if folder is None:

@@ -12,6 +12,7 @@ from typing import Any
 from lightning_dopt.files import lines
 
 from ..._common.errors import InputError
+from ..._common.splits import split_of
 from .messages import Number, is_chat, normalized
 from .records import Columns
 
@@ -51,6 +52,8 @@ def _rows_in(value: Any, line: int, columns: Columns) -> Rows:
     table = None
     if isinstance(value, list) and not is_chat(value):
         table = value
+    elif isinstance(value, dict) and _has_splits(value):
+        table = [{"split": split} | row for split, own in value.items() for row in own]
     elif isinstance(value, dict):
         inner = [v for key, v in value.items() if normalized(key) in _TABLES]
         if len(inner) == 1 and isinstance(inner[0], list) and not columns.is_row(value):
@@ -59,6 +62,12 @@ def _rows_in(value: Any, line: int, columns: Columns) -> Rows:
         yield f"line {line}", value
     else:
         yield from zip(_entries(line), table, strict=False)
+
+
+def _has_splits(value: dict[str, Any]) -> bool:
+    """Check for an object such as ``{"train": [...], "test": [...]}`` with a list of rows for each split."""
+    are_lists = all(split_of(key, alone=True) and isinstance(own, list) for key, own in value.items())
+    return len(value) > 1 and are_lists and all(isinstance(row, dict) for own in value.values() for row in own)
 
 
 def _entries(line: int) -> Iterator[str]:
@@ -89,7 +98,7 @@ def _long_object(text: _JsonWindow, line: int, columns: Columns) -> Rows:
         else:
             value[key] = text.value()
     if not has_rows:
-        yield f"line {line}", value
+        yield from _rows_in(value, line, columns)
 
 
 class _JsonWindow:

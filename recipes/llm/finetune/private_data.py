@@ -1,14 +1,25 @@
-"""Find the ranks with the same examples in a private run, where a hash would let other ranks test guesses of the examples."""
+"""The data of a private run, in which no example may depend on another, and no hash of the examples may reach other ranks."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
+from itertools import zip_longest
+from pathlib import Path
 from typing import NamedTuple
+
+import torch
+from torch import Tensor
 
 from lightning_dopt.lightning import Trainer
 
 from ..._common.data_sharing import gather
+from ..._common.data_weights import Reader
 from ..._common.errors import InputError
+from .copies import Copies
+from .stored import Examples
+
+_CANNOT = "a private run cannot leave out one example because of another"
 
 
 class _PublicFacts(NamedTuple):
@@ -18,6 +29,24 @@ class _PublicFacts(NamedTuple):
     node: int
     path: str
     same_data: bool | None
+
+
+def refuse_copies(files: Iterable[Path], read: Reader, read_without_copies: Reader) -> None:
+    """Refuse the rows that other runs leave out. One held-out row would otherwise decide about many that are trained on."""
+    for file in files:
+        for row, kept in zip_longest(read(file), read_without_copies(file)):
+            if row != kept:
+                advice = "remove such rows from the files for training"
+                raise InputError(f"{row[0]}: another split has this text or prompt, and {_CANNOT}; {advice}")
+
+
+def refuse_overlap(examples: Examples, copies: Copies, held_out: Tensor) -> None:
+    """Refuse examples for validation with a prompt or a text that is also trained on, unless all have one prompt."""
+    prompts = examples.prompts
+    shares_prompts = len(prompts.unique()) > 1 and torch.isin(prompts[held_out], prompts[~held_out]).any()
+    if shares_prompts or copies.of(held_out).counts[~held_out].any():
+        advice = "pass other examples as --data.val_path, or set --data.val_fraction 0"
+        raise InputError(f"validation would have prompts or texts that are also trained on, and {_CANNOT}; {advice}")
 
 
 def fingerprint(trainer: Trainer, size: int, path: str, same_data: bool | None) -> str:

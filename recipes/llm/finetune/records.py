@@ -11,7 +11,6 @@ from typing import Any
 
 from lightning_dopt.errors import RefusalError
 
-from ..._common.account import Survey
 from ..._common.errors import InputError
 from . import preferences
 from .messages import (
@@ -140,10 +139,6 @@ class Columns:
         if text:
             return [text]
         return []
-
-    def judge(self, source: str, survey: Survey) -> list[str]:
-        """Return the columns of a survey that are trained on, or refuse if their values leave that open."""
-        return [name for name in survey if normalized(name) in self.fit(survey)]
 
     def is_row(self, names: Iterable[str]) -> bool:
         """Check that an object of JSON with these keys is a row, and no wrapper around rows."""

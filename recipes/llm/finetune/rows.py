@@ -11,13 +11,14 @@ import re
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from itertools import islice, takewhile
+from itertools import count, islice, takewhile
 from pathlib import Path
 from typing import Any
 
-from lightning_dopt.files import EncodingError, first_line, lines, read_table, read_text, suffix
+from lightning_dopt.files import EncodingError, lines, read_table, read_text, suffix
 from lightning_dopt.files.tables import Table, read_without_header
 
+from ..._common.data_sets.formats import batches_of_rows
 from ..._common.errors import InputError
 from . import files, json_rows
 from .json_rows import Rows
@@ -70,7 +71,7 @@ def _records(file: Path, columns: Columns, encoding: str | None, admits: Admits)
             yield str(file), piece
         return
     if kind in ("parquet", "arrow"):
-        rows = _columnar(file, kind, columns)
+        rows = _columnar(file, columns)
     elif kind == "json":
         rows = json_rows.rows(file, columns, encoding)
     else:
@@ -191,39 +192,12 @@ def _last_word_end(text: str) -> int:
     return word.end()
 
 
-def _columnar(file: Path, kind: str, columns: Columns) -> Rows:
-    import pyarrow
-
-    number = 0
-    try:
-        for batch in _batches(file, kind):
-            columns.describe(batch.schema.metadata or {})
-            for row in batch.to_pylist():
-                number += 1
-                yield f"row {number}", _without_filling(row)
-    except (OSError, pyarrow.ArrowException) as error:
-        raise InputError(f"{file}: cannot be read as {kind}: {first_line(error)}") from error
-
-
-def _batches(file: Path, kind: str) -> Iterator[Any]:
-    import pyarrow.ipc
-    import pyarrow.parquet
-
-    if kind == "parquet":
-        with pyarrow.parquet.ParquetFile(file, buffer_size=1 << 20, pre_buffer=False) as table:
-            yield from table.iter_batches(_ROWS, use_threads=False)
-        return
-    with pyarrow.memory_map(str(file)) as source:
-        has_footer = source.read(6) == b"ARROW1"
-        source.seek(0)
-        if has_footer:
-            reader = pyarrow.ipc.open_file(source)
-            batches = map(reader.get_batch, range(reader.num_record_batches))
-        else:
-            batches = pyarrow.ipc.open_stream(source)
-        for batch in batches:
-            for start in range(0, len(batch), _ROWS):
-                yield batch.slice(start, _ROWS)
+def _columnar(file: Path, columns: Columns) -> Rows:
+    numbers = count(1)
+    for metadata, rows in batches_of_rows(file, _ROWS):
+        columns.describe(metadata)
+        for row in rows:
+            yield f"row {next(numbers)}", _without_filling(row)
 
 
 def _without_filling(value: Any, of_tool: bool = False) -> Any:
