@@ -3,6 +3,8 @@
 Values or changes
 -----------------
 
+``Sync(signal=...)`` selects whether ranks send their tensors, or their changes since the anchor.
+
 The anchor is a copy of the selected parameters, float32 or wider, equal on all ranks. With ``"value"`` it exists only if there
 is an outer optimizer. Gradients, buffers and optimizer states have no anchor and always use ``"value"``.
 

@@ -43,7 +43,8 @@ class GradientReport(Callback):
     and of all ranks, in steps that follow an average of the parameters:
 
     * ``gradients/negative_cosines``: share of the pairs of ranks with gradients at an obtuse angle, up to an error of 0.03 in
-      the cosine. Elements that a mask such as ``NeuronMask`` has frozen do not count.
+      the cosine. Elements that a mask such as ``NeuronMask`` has frozen do not count. Disregard the steps before
+      ``FisherMask`` has selected.
     * ``gradients/lasting_difference``: part of the difference between ranks that was there in the last measurement, too: near 0 if
       it is noise of the batches, up to 1 if their data differ.
 

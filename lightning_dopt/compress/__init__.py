@@ -82,7 +82,30 @@ compiler, tensor operations do the same work.
 | ``0`` | tensor operations only |
 | ``1`` | ``torch.compile``, for more compressors and on GPUs; the first use takes a few seconds |
 
-Messages are bit-identical in all three cases, so ranks with and without a compiler can communicate.
+Messages are bit-identical in all three cases, so ranks with and without a compiler can communicate. The stored result
+``compressors/speed`` has the speed of each compressor, and the link from which it no longer pays.
+
+Costs of memories
+-----------------
+
+A memory keeps so many copies of its tensors on a rank:
+
+| copies | memories |
+|---|---|
+| 0 | ``Rounded``, ``MoniQua``, ``Direct`` |
+| 1 | ``ErrorFeedback``, ``DecoupledMomentum``, ``DeepSqueeze`` |
+| 2 | ``EF21``, ``DGC``, ``DIANA``, ``Averaged``, and ``Difference`` on a fixed topology |
+| 3 | ``GMF``, ``EControl`` |
+
+In short runs at DDP's learning rate, very sparse messages and plain signs fall behind (the stored results ``compression/text``
+and ``compression/pictures``). They need more steps, a warm-up, or SGD with momentum (``plans.dgc``).
+
+Custom codecs
+-------------
+
+The base classes are ``Codec``, ``Compressor``, ``Memory`` and ``Budget``; ``as_compressor(codec)`` splits a codec into
+compressor and memory. A compressor has ``encode`` and ``decode``. A memory also has ``scale``, the factor on its messages, and
+``received``, which takes in the combined result.
 """  # noqa: E501  rows of tables cannot be broken
 
 from lightning_dopt.compress._wire import FlatCompressor, as_bytes, section

@@ -33,7 +33,7 @@ optimizer's ``state(name, key)`` and ``means``, the weights of the mean that the
 | ``on_applied(slot, lane, sent, new, steps)`` | after a result ``new`` was applied, ``steps`` after the previous one | its state, the lane |
 | ``state()`` | at checkpoints | returns the tensors to save |
 
-A correction may take the steps itself (methods). Then it sets ``directs = True`` and lists in ``directions`` the parameters
+A correction may take the steps itself. Then it sets ``directs = True`` and lists in ``directions`` the parameters
 with a gradient that is, after the sync, the direction ``d`` of the step. They move by ``x = (1 - lr weight_decay) x - lr d``,
 and the rule of the inner optimizer is not used. ``context.inner(name)`` returns the inner optimizer of a parameter and its
 group there.
@@ -44,6 +44,21 @@ A correction with two passes sets ``second_pass = True``. If it subtracts their 
 
 ``slots`` names the syncs it sees. If it fills the message of ``"gradients"`` or ``"tracker"``, a value memory (``Difference``)
 is allowed there.
+
+Costs and advice
+----------------
+
+A correction keeps so many vectors of the model's size:
+
+| vectors | corrections |
+|---|---|
+| 0 | ``LossWeights``, ``FrozenAdam``, ``MatrixStep``, ``SignStep``, ``Ascend``, ``Prox`` |
+| 1 | ``ExactDiffusion``, ``Extra``, ``MovingAverage``, ``LionMomentum``, ``SAM``, ``NeuronMask`` |
+| 2 | the three kinds of tracking, ``QuasiGlobalMomentum``, ``GradientRegularization``, ``ProxyGradient``, ``FisherMask`` |
+| 4 | ``VarianceReduction``, ``Extragradient`` |
+
+``GradientRegularization`` is against overfitting, and the learning rate should be tuned first. In ``robust_tracking`` over noisy
+links, keep ``power=1``, or the errors of ``Averaged`` add up.
 """  # noqa: E501  rows of tables cannot be broken
 
 from lightning_dopt.corrections.ascend import Ascend

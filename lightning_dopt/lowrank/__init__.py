@@ -100,6 +100,12 @@ original, if the module or a callback holds it when the fit begins. If it must f
 conversion.
 
 ``torch.jit.script`` and ``torch.jit.trace`` take a model with ``"diagonal"``, ``"factored"`` or ``"sltrain"`` during the fit.
+
+Without Lightning
+-----------------
+
+``lowrank.convert(model, method=CRNet(), rank=8)`` does what the callback does. A custom method is a subclass of ``Method``.
+``restart(model, optimizers, keep)`` performs ReLoRA's restart.
 """  # noqa: E501  rows of tables cannot be broken
 
 from lightning_dopt import _earlier

@@ -48,7 +48,7 @@ orthogonalized:
 ```text
 d_i = y_i - x_i                                    y_i are the weights after the last own step
 p_i = max(p_i, row_norm(d_i))                      the peak of this matrix in the whole run
-x_i = y_i - min(2, max(1, 0.004 H / p_i)) o_i      H is the length of a round
+x_i = y_i - min(2, max(1, 0.004 H / p_i)) o_i      o_i is d_i after that; H is the length of a round
 ```
 
 So a matrix that moves slowly doubles its steps, and one that has ever moved fast does not. A limit on the present change would
@@ -69,7 +69,7 @@ how its gradient differs from the mean gradient, and subtracts this *control var
 update:
 
 ```text
-g_i = g_i - c_i                                    in each step, after clipping
+g_i = g_i - c_i                                    in each step, after clipping; m_i is the message of machine i
 c_i = 0.998 c_i + 0.2 S (m_i - mean_j m_j)         in each round; 0.1 if several layers are corrected
 ```
 

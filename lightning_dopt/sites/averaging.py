@@ -10,6 +10,8 @@ take its slices over.
 
 If the machines correct for different data, the mean has two more bytes for each corrected weight, since its rounding would add
 up in that correction. These are usually the weights of the last layer. The forecast leaves those bytes out.
+
+With ``averaging="pieces"``, the mean has 4 bits, or 8 for finer compressed changes.
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ late = Switch([(900, RandomPairs()), (None, Complete())])  # one exact mean at t
 assert late.neighbors(8, 0, step=900) == [1, 2, 3, 4, 5, 6, 7]
 ```
 
-``names()`` lists those without required arguments; ``by_name("ring")`` makes one.
+``names()`` lists the topologies without required arguments; ``by_name("ring")`` makes one.
 """  # noqa: E501  rows of tables cannot be broken
 
 from lightning_dopt.topology.base import Topology

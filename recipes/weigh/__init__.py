@@ -30,7 +30,8 @@ The trusted set must have every class, and should look like the data that the mo
 example does not help on that set. It may be wrong, or only unusual.
 
 **Weighing helps when the errors have a pattern**, such as one class that is often labeled as another. A model learns such
-errors, and weighing restores most of its accuracy. ``--method trusted`` ranks them as well as SPARKLE does. With random errors
+errors, and weighing restores most of its accuracy
+(the stored result ``patterned_labels``). ``--method trusted`` ranks them as well as SPARKLE does. With random errors
 (the stored result ``wrong_labels``) a linear head gains little or nothing, so use the file as a list of examples to check. We
 have not measured the gain for ``llm/finetune``.
 

@@ -37,7 +37,7 @@ def test_blocks_run_as_typed(page):
         if "--trainer.num_nodes" in block or "torchrun" in block:  # another run, not the earlier one resumed
             shutil.rmtree("runs", ignore_errors=True)
         if "dopt host" in block:  # another run, with another export
-            for folder in ("dopt_run", "my_model"):
+            for folder in ("dopt_run", "runs", "my_model"):
                 shutil.rmtree(folder, ignore_errors=True)
         for job in jobs(block, page):
             run(job)

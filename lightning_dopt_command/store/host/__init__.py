@@ -38,6 +38,10 @@ Each open connection takes some of the host's memory, so a host without BBR need
 A run at a bucket does not use this port. There a download ends when no byte has arrived for 60 s, and starts again. The
 bucket's client does not report the progress of an upload, so an upload gets 60 s and the time that it would take at 16 KiB/s.
 If that is not enough, it starts again with twice the time, and later uploads of a similar size get more time too.
+
+A client takes an HTTP proxy from ``HTTPS_PROXY=http://[USER:PASSWORD@]HOST:PORT``. The proxy sees neither the secret nor the
+data. ``NO_PROXY`` also takes ranges such as ``10.0.0.0/8``, and loopback addresses never use the proxy. A proxy at ``https://``
+is refused.
 """
 
 __all__: list[str] = []

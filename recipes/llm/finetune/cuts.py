@@ -20,7 +20,7 @@ their gradient would cross the link in every step.
 The trained weights travel to the host's disk once, when training ends. Before that, ``dopt export`` refuses, and says how to
 end the run early. ``dopt stop`` also ends training.
 
-This forecast is **computed, not measured**. It is for the shapes of Llama 3, four rows of 1,024 tokens, and activation
+The next table is **computed, not measured**. It is for the shapes of Llama 3, four rows of 1,024 tokens, and activation
 checkpointing. Memory is the sum over two machines.
 
 | | 8B | 70B |

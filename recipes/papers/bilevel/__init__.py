@@ -1,4 +1,7 @@
-"""Bilevel recipes: data hyper-cleaning and a weight decay for every weight."""
+"""Bilevel recipes: data hyper-cleaning and a weight decay for every weight.
+
+``python -m benchmarks.tables --show bilevel/digits`` prints their results in a clone.
+"""
 
 from lightning_dopt_command.recipe_imports import import_short_name
 

@@ -13,8 +13,8 @@ Each machine repeats the warnings of the others, and so does a host that only se
 Figures
 -------
 
-``dopt status`` names the kinds. With ``--json``, its key ``self_check`` has the worst figure of any machine. A figure is
-``null`` if nothing could be compared.
+``dopt status`` names the kinds of warnings. With ``--json``, its key ``self_check`` has the worst figure of any machine. A
+figure is ``null`` if nothing could be compared.
 
 | key | meaning |
 |---|---|

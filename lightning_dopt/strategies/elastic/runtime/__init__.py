@@ -8,6 +8,9 @@
 | is late | wait ``--wait`` seconds, then continue | receives the anchors in the next round |
 | is cut off | average without it | says so, and continues when the lighthouse answers again. If it then finds no round within 30 seconds, it exits, restarts and joins |
 | leaves (SIGTERM, end of ``fit``) | average without it | ends normally |
+
+Without Lightning, use ``ElasticEngine`` and ``ElasticRounds`` of ``lightning_dopt.elastic``, with ``ElasticWorld`` of
+``lightning_dopt.strategies.elastic.runtime.world``.
 """  # noqa: E501  rows of tables cannot be broken
 
 from .rounds import ElasticEngine, ElasticRounds, Missed

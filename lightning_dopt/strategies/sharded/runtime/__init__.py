@@ -66,6 +66,16 @@ for step, batch in enumerate(batches):
     optimizer.step()
 print(counter.ledger.bytes)
 ```
+
+FlexDeMo's random replicator
+----------------------------
+
+```python
+momentum = dopt.ErrorFeedback(dopt.compress.RandK(0.1), decay=0.999, lr_inside=True)
+strategy = dopt.ShardedStrategy(
+    between=dopt.Plan([dopt.Sync(what="gradients", codec=momentum)], [dopt.corrections.SignStep()])
+)
+```
 """  # noqa: E501  rows of tables cannot be broken
 
 from .codecs import ShardCodecs, qsdp, zeropp
