@@ -4,10 +4,11 @@ Gains and roles
 ---------------
 
 The full gain is ``lr / (1 - momentum)`` of ``BoundedNesterov``, which is 2.33 with the defaults of 0.7 for both. In one bit,
-error feedback keeps half of each rounding error.
+error feedback keeps half of each rounding error. ``KEPT`` is 1.2, and ``FAR`` is 0.04.
 
-* **Large changes are only averaged.** ``bound`` limits their ``row_norm``, the root mean square of the norms of a tensor's
-  rows. Small networks at high learning rates move by that much within a few rounds, and amplifying such a change harms them.
+* **Large changes are only averaged.** A change is amplified up to the ``row_norm`` of ``bound``. That is the root mean square
+  of the norms of a tensor's rows, and about 1 for a new layer. Small networks at high learning rates move by that much within
+  a few rounds, and amplifying such a change harms them.
 * **Tables take the mean change**, since their inner steps are longer. A *table* is the weight of an ``Embedding`` or
   ``EmbeddingBag``. It has no bound and no ramp, and is not orthogonalized. It has no momentum either, which would move a rare
   row for rounds in which no batch can correct it.
