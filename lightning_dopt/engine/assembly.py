@@ -319,11 +319,11 @@ class EngineAssembly(EngineState):
 
     def _connect_replica_step(self) -> None:
         self.replica_step: ReplicaStep | None = None
-        if self.plan.outer_step and self._device.type != "meta":
+        if self.plan.outer_step:
             sender = self.traits.sender(self.plan.syncs[-1])
             replicas = self.world.size // self.plan.within if self.runners else 1
-            storage = self._storage("parameters")
-            self.replica_step = ReplicaStep(self.parameters, self.flat.lanes, sender, replicas, storage)
+            site = self.world.site(self.plan.within) if self.plan.has_one_sender else None
+            self.replica_step = ReplicaStep(self.flat, sender, replicas, self._storage("parameters"), site)
             self.replica_step.follow(self.inner.optimizers)
 
     def _watch_pulls(self) -> None:

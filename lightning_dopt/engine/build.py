@@ -18,6 +18,7 @@ from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.packed import Packed, PackedGradients
 from lightning_dopt.engine.phased import make_channel
+from lightning_dopt.engine.rounded import BLOCK, RoundedChannel, only_adds
 from lightning_dopt.engine.sites import in_two_levels
 from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.sync_runner import SyncRunner
@@ -117,7 +118,14 @@ class Builder:
     def _channel(self, sync: Sync, lane: Lane, *arguments: Any, **options: Any) -> Channel:
         """Return the channel of a lane, between ranks or between machines; see :func:`make_channel`."""
         if self._machines is None or not sync.topology.one_sender:
+            if only_adds(sync, self.world) and not self.corrections:
+                return RoundedChannel(sync, lane, self.world, *arguments)
             return make_channel(sync, lane, self.world, *arguments, **options)
+        within = self.plan.within
+        fills_all_shares = lane.numel >= BLOCK * within**2
+        if only_adds(between_machines(sync), self.world) and not self.corrections and fills_all_shares:
+            others, inside = self.world.counterparts(within), self.world.site(within)
+            return RoundedChannel(between_machines(sync), lane, others, *arguments, inside=inside)
         slot = sync.what.slot
         if slot == "gradients" and self._in_shares and divides_gradients(sync) and in_two_levels(sync, self.world):
             return make_channel(sync, lane, self.world, *arguments, **options)

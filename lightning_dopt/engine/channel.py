@@ -239,6 +239,7 @@ class Channel:
             flight.start()
         flight.own = wire.own
         flight.buffers = wire.buffers
+        flight.terms = wire.terms
         return flight
 
     def _send_mean(self, inside: World, wire: RoundWire, message: Tensor) -> Comm[Tensor]:
@@ -341,6 +342,8 @@ class RoundWire:
         """This rank's message as its receivers decode it. An exchange sets it if ``need_own`` is true."""
         self.buffers: list[Tensor] = []
         """The tensors that this round has taken from the channel's pool."""
+        self.terms: list[tuple[float, Tensor]] = []
+        """See :class:`Flight`."""
         self._channel = channel
 
     def mix(self, value: Tensor, exchange: int = 0) -> Comm[Tensor]:

@@ -251,7 +251,7 @@ class Engine(EngineOutlook):
             if self.rollbacks is not None and not self.rollbacks.looks_early:
                 # This waits for the device. A loop that announces its forward passes has the answer by now.
                 self.findings.act()
-            self.replica_step.take()
+            yield from self.replica_step.take()
 
         compare_every = self.plan.compare_every
         reads_weights = self.runners or self.corrections or compare_every

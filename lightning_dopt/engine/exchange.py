@@ -301,14 +301,18 @@ class MessageExchange:
         payloads[self.world.rank] = payload
         return payloads
 
-    def _combine(self, payloads: Mapping[int, Tensor]) -> Tensor:
-        """Decode the payloads, and combine them with the weights of the topology."""
+    def _weights(self, payloads: Mapping[int, Tensor]) -> Mapping[int, float]:
+        """Return the weight of each sender. This rank takes over those of payloads that have not arrived."""
         world = self.world
-        combine = self.sync.combine
         weights = world.weights or self.sync.topology.row(world.size, world.rank, self.round)
         if self.channel.linked:
-            weights = absorbed(weights, payloads, world.rank)
+            return absorbed(weights, payloads, world.rank)
+        return weights
 
+    def _combine(self, payloads: Mapping[int, Tensor]) -> Tensor:
+        """Decode the payloads, and combine them with the weights of the topology."""
+        combine = self.sync.combine
+        weights = self._weights(payloads)
         needs_no_decoding = self.encoder.exact and self.memory is None and combine.linear
         if needs_no_decoding:
             if is_plain(combine) and combine.in_place and self.message.numel() > PART:

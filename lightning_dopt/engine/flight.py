@@ -25,6 +25,7 @@ class Flight:
         sent: The live tensor when the message was sent (``None`` if it is not needed).
         step: The optimizer step of the send.
         buffers: Memory of the channel that the message uses, see :class:`BufferPool`.
+        terms: Payloads with their weights, if the apply adds them to the live tensor. The result is empty then.
         hops: How many waits there are until the result is complete.
         done: How many of the ``hops`` are over.
         side: The stream that packs and unpacks the message; ``None``: the current one.
@@ -36,6 +37,7 @@ class Flight:
         self.own: Tensor | None = None
         self.sent: Tensor | None = None
         self.buffers: list[Tensor] = []
+        self.terms: list[tuple[float, Tensor]] = []
         self.hops = 1
         self.done = 0
         self._comm = comm
@@ -102,7 +104,7 @@ class Flight:
     def state_dict(self) -> dict[str, object]:
         """A complete result (see :meth:`finish`) for a checkpoint."""
         assert self._result is not None, "finish the flight first"
-        return {"step": self.step, "own": self.own, "sent": self.sent, "result": self._result}
+        return {"step": self.step, "own": self.own, "sent": self.sent, "result": self._result, "terms": self.terms}
 
     @classmethod
     def from_state_dict(cls, state: Mapping[str, Any], device: torch.device | None = None) -> Flight:
@@ -112,6 +114,7 @@ class Flight:
         flight.own = tensors.get("own")
         flight.sent = tensors.get("sent")
         flight._result = tensors.get("result")
+        flight.terms = [(weight, payload.to(device)) for weight, payload in state.get("terms", ())]
         return flight
 
 

@@ -16,6 +16,7 @@ from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.gossip_pull import GossipPull
 from lightning_dopt.engine.outer_step import OuterStep
+from lightning_dopt.engine.rounded import RoundedChannel
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.storage import Storage, parts
 from lightning_dopt.flat import stacks
@@ -132,9 +133,14 @@ class LaneRunner:
     @property
     def copies_live(self) -> bool:
         """Whether the live tensors are needed as they were when a message was sent."""
-        if self.sync.apply.merge.needs_sent:
+        if self.sync.apply.merge.needs_sent and not self._only_adds:
             return True
         return bool(self.corrections) and any(correction.reads_sent for correction in self.corrections)
+
+    @property
+    def _only_adds(self) -> bool:
+        """Whether a round reads the live tensors at its send, and adds to them at its apply."""
+        return isinstance(self.channel, RoundedChannel) and not self.corrections
 
     @property
     def owns_results(self) -> bool:
@@ -166,7 +172,7 @@ class LaneRunner:
     @property
     def uses_live_buffer(self) -> bool:
         """Whether the message is formed in the live buffer. Beyond :attr:`in_place`, that covers lossy gradients and changes."""
-        if self.in_place:
+        if self.in_place or self._only_adds:
             return True
         if not self._blocking or self.lane.live.dtype != self.lane.message_dtype:
             return False
@@ -335,6 +341,9 @@ class LaneRunner:
         else:
             flight = self.flights.pop(0)
             result = yield from flight.finish()
+            if flight.terms:
+                yield from self._add_terms(flight, step)
+                return
             self._correct_result(result, flight)
             if self.pulls is not None:
                 self.pulls.received(result)
@@ -359,6 +368,21 @@ class LaneRunner:
         # With at_next_send, `flight` is the newest message, which still uses its buffers.
         if not at_next_send:
             self.channel.buffers.give_back(flight)
+
+    def _add_terms(self, flight: Flight, step: int) -> Comm[None]:
+        """Apply a round of a :class:`RoundedChannel`."""
+        channel, live = self.channel, self.lane.live
+        assert isinstance(channel, RoundedChannel)
+        if self.pulls is not None:
+            # The steps since the send are no part of the pull.
+            self.pulls.before_send(live, flight.step)
+        if not self.overwritten:
+            channel.add(flight.terms, live)
+        yield from channel.gather(live)
+        if self.pulls is not None:
+            self.pulls.received(live)
+        self.last_step = step
+        channel.buffers.give_back(flight)
 
     @property
     def _merges_in_parts(self) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -14,7 +14,7 @@ from torch.optim.sgd import sgd
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine.storage import PART, Storage, parts
-from lightning_dopt.flat.slots import Field, Lane
+from lightning_dopt.flat.slots import Field, Lane, copy_each
 from lightning_dopt.outer import Outer
 from lightning_dopt.outer.optimizers import clear_momentum
 from lightning_dopt.outer.shaping import Sender
@@ -98,14 +98,17 @@ class OuterStep:
         if self.site is not None:
             yield from self.gather(self.site)
 
-    def step_alone(self, direction: Tensor) -> Tensor:
-        """Step an anchor of SGD that no site shares, and return it on the device of ``direction``, which is overwritten."""
-        if direction.device != self.anchor.device:
-            self.step_in_parts(direction)
-            return direction
+    def step_some(self, directions: Mapping[str, Tensor]) -> None:
+        """Step some tensors of an anchor of SGD that no site shares and that is never offloaded. It overwrites ``directions``."""
+        pairs = [
+            (a, directions[f.name]) for a, f in zip(self.anchors, self._fields, strict=True) if f.name in directions
+        ]
         with phase("outer_step"), _in_place(self.optimizer, wanted=True):
-            self.step_share(direction)
-        return self.anchor
+            if self.storage.offload and not self.anchor.is_cpu:
+                for anchor, direction in pairs:
+                    self._step_on_device(anchor, direction.view(-1))
+            else:
+                self._step(pairs)
 
     @property
     def streams(self) -> bool:
@@ -147,14 +150,17 @@ class OuterStep:
                 host_momenta[k].copy_(momenta[0])
 
     def step_share(self, direction: Tensor) -> None:
-        """Step this rank's tensors. A narrow momentum is widened for a few of them at a time."""
-        pairs = list(zip(self.anchors, self._fields, strict=True))
+        """Step this rank's tensors."""
+        self._step([(anchor, field.of(direction)) for anchor, field in zip(self.anchors, self._fields, strict=True)])
+
+    def _step(self, pairs: list[tuple[Tensor, Tensor]]) -> None:
+        """Step tensors along their directions. A narrow momentum is widened for a few of them at a time."""
         groups = [pairs]
         if self.dtype is not None:
             groups = _groups(pairs)
         for group in groups:
-            for anchor, field in group:
-                anchor.grad = field.of(direction)
+            for anchor, direction in group:
+                anchor.grad = direction
                 self._cast_momentum(anchor, anchor.dtype)
             # The optimizer skips the tensors of the other groups, which have no gradient.
             self.optimizer.step()
@@ -171,19 +177,7 @@ class OuterStep:
 
     def gather(self, site: World) -> Comm[None]:
         """Give all ranks of a site all shares of the anchor."""
-        for start in range(0, self.share, PART):
-            length = min(PART, self.share - start)
-            shares = [self.anchor[rank * self.share + start :][:length] for rank in range(site.size)]
-            # The last share may be shorter, but an all-gather needs equal lengths.
-            padded = self.lane.live.new_zeros(length, dtype=self.anchor.dtype)
-            own = shares[site.rank]
-            padded[: len(own)].copy_(own)
-            rows = yield site.all_gather(padded, f"{self.label}/site")
-            # A forecast only counts the bytes, and returns no rows.
-            if padded.is_meta:
-                continue
-            for part, row in zip(shares, rows, strict=False):
-                part.copy_(row[: len(part)])
+        return gather(site, torch.split(self.anchor, max(self.share, 1)), self.lane.live.device, self.label)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue with the state of the optimizer."""
@@ -194,6 +188,22 @@ class OuterStep:
             own = self.optimizer.state.get(anchor, {})
             if self.streams and own.get(_MOMENTUM) is not None:
                 own[_MOMENTUM] = self.storage.placed(own[_MOMENTUM].contiguous(), self.lane.live.device)
+
+
+def gather(site: World, shares: Sequence[Tensor], device: torch.device, label: str) -> Comm[None]:
+    """Give all ranks of a site the vector of each, in place and in parts. Later ranks may have a shorter one, or none."""
+    longest = len(shares[0])
+    # A forecast only counts the bytes.
+    length = max(longest, 1) if device.type == "meta" else PART
+    for start in range(0, longest, length):
+        pieces = [share[start : start + length] for share in shares]
+        own = pieces[min(site.rank, len(pieces) - 1)].to(device)
+        if len(own) < len(pieces[0]):
+            # An all-gather needs equal lengths.
+            own = torch.cat([own, own.new_zeros(len(pieces[0]) - len(own))])
+        rows = yield site.all_gather(own, f"{label}/site")
+        if not own.is_meta:
+            copy_each(pieces, [row[: len(piece)] for piece, row in zip(pieces, rows, strict=False)])
 
 
 @contextmanager
@@ -216,14 +226,14 @@ def _in_place(optimizer: torch.optim.Optimizer, wanted: bool) -> Iterator[None]:
             group["foreach"] = None
 
 
-def _groups(pairs: list[tuple[Tensor, Field]]) -> list[list[tuple[Tensor, Field]]]:
+def _groups(pairs: list[tuple[Tensor, Tensor]]) -> list[list[tuple[Tensor, Tensor]]]:
     """Split tensors into groups of about :data:`PART` elements."""
-    groups: list[list[tuple[Tensor, Field]]] = []
+    groups: list[list[tuple[Tensor, Tensor]]] = []
     size = PART
-    for anchor, field in pairs:
-        if size + field.numel > PART or not groups:
+    for anchor, direction in pairs:
+        if size + anchor.numel() > PART or not groups:
             groups.append([])
             size = 0
-        groups[-1].append((anchor, field))
-        size += field.numel
+        groups[-1].append((anchor, direction))
+        size += anchor.numel()
     return groups

@@ -74,16 +74,10 @@ def check_offload(owner: str, offload: Offload) -> Offload:
     return offload
 
 
-def replica_step_bytes(plan: Plan, parameters: Mapping[str, Tensor]) -> int:
-    """Return the bytes that a rank keeps for ``Plan(outer_step=True)``, if no parameter is a table."""
-    per_weight = torch.float32.itemsize + getattr(torch, plan.state_dtype).itemsize
-    return per_weight * sum(p.numel() for p in parameters.values()) if plan.outer_step else 0
-
-
 def state_bytes(plan: Plan, parameters: Mapping[str, Tensor]) -> int:
     """Return the bytes that a rank keeps for the syncs of parameters, with one momentum for each outer optimizer."""
-    total = replica_step_bytes(plan, parameters)
-    itemsize = getattr(torch, plan.state_dtype).itemsize
+    itemsize: int = getattr(torch, plan.state_dtype).itemsize
+    total = itemsize * sum(p.numel() for p in parameters.values()) // plan.within if plan.outer_step else 0
     for sync in plan:
         if sync.what.slot != "parameters":
             continue

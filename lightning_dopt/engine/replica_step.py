@@ -8,8 +8,9 @@ and both stay in the weights. After a write, the progress and the momentum of th
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import ExitStack
+from itertools import accumulate
 from typing import Any
 
 import torch
@@ -18,13 +19,13 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_dopt._utils.profiling import phase
-from lightning_dopt.engine import staging
+from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.inner import before_update
-from lightning_dopt.engine.outer_step import OuterStep
-from lightning_dopt.engine.storage import Storage
+from lightning_dopt.engine.outer_step import OuterStep, gather
+from lightning_dopt.engine.storage import PART, Storage
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.flat.slots import Field, Lane, add_each, real
+from lightning_dopt.flat.slots import Field, FlatTensors, Lane, add_each, buckets, real
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.inner import innermost
 from lightning_dopt.outer.optimizers import clear_momentum
@@ -33,39 +34,51 @@ from lightning_dopt.outer.shaping import Message, Sender
 EVERY = 4
 """Optimizer steps between two outer steps."""
 RULE = BoundedNesterov()
+_PARTS = 16
+"""A lane takes its step in about so many parts. Fewer would need more memory, and more would need more launches."""
 
 
 class ReplicaStep(Carried):
     """Keeps the progress and the outer momentum of one replica. Tables have neither, since their inner steps are scaled.
 
     Args:
-        parameters: The trained weights.
-        lanes: Their groups of one dtype and device.
+        flat: The trained weights.
         sender: The facts about this replica.
         replicas: Their number, with which the momentum grows.
-        storage: The place of the state.
+        storage: The place of the momentum.
+        site: The ranks of the replica, if it has several. Each keeps and steps some tensors, and they gather the results.
     """
 
     key = "outer_step"
 
-    def __init__(
-        self, parameters: Mapping[str, Tensor], lanes: Sequence[Lane], sender: Sender, replicas: int, storage: Storage
-    ) -> None:
-        self._parameters = parameters
+    def __init__(self, flat: FlatTensors, sender: Sender, replicas: int, storage: Storage, site: World | None) -> None:
+        self._flat = flat
+        self._parameters = flat.tensors
+        self._site = site
         self._sender = sender
         self._replicas = 1 if sender.inner == "sgd" else replicas
         self._names: dict[Optimizer, list[str]] = {}
         """The weights of the optimizers that are within an update."""
         self._hooks = ExitStack()
-        self._lanes = [stepped for lane in lanes if (stepped := _without_tables(lane, sender)).numel]
+        dense = [(lane, [f for f in lane.fields if sender.role(f.name) != "table"]) for lane in flat.lanes]
+        self._lanes = [(lane, fields) for lane, fields in dense if any(field.numel for field in fields)]
         self._allocate(storage)
 
     def _allocate(self, storage: Storage) -> None:
         self.steps = []
         """For each lane, its outer optimizer. The anchor of that holds the progress, as earlier minus present weights."""
-        for lane in self._lanes:
-            progress = storage.kept(torch.zeros_like(lane.live, dtype=lane.message_dtype))
-            self.steps.append(OuterStep(RULE, lane, progress, storage))
+        self.parts = []
+        """For each lane, the parts of its progress that are copied and shaped together."""
+        rank, size = (0, 1) if self._site is None else (self._site.rank, self._site.size)
+        for lane, fields in self._lanes:
+            # A rank for which no tensor is left repeats the work of another.
+            dealt = {field.name for field in _by_size(fields)[rank % len(fields) :: size]}
+            own = _packed([field for field in fields if field.name in dealt])
+            # It changes twice in each step, so only the momentum is offloaded.
+            progress = lane.live.new_zeros(sum(field.numel for field in own), dtype=lane.message_dtype)
+            self.steps.append(OuterStep(RULE, Lane(progress, own), progress, storage))
+            nbytes = max(PART, lane.numel // _PARTS) * progress.itemsize
+            self.parts.append(buckets(Lane(progress, own), nbytes, first_bytes=0))
         self._progress = {field.name: field.of(step.anchor) for step in self.steps for field in step.lane.fields}
 
     def follow(self, optimizers: Sequence[Optimizer]) -> None:
@@ -99,28 +112,41 @@ class ReplicaStep(Carried):
             self._end_update(optimizer)
 
     def _add_weights(self, names: list[str], sign: float) -> None:
-        totals = [self._progress[name] for name in names]
-        weights = [real(self._parameters[name].detach()) for name in names]
-        if names and totals[0].device == weights[0].device:
-            add_each(totals, weights, sign)
-            return
-        for total, weight in zip(totals, weights, strict=True):
-            staging.add(total, sign * weight)
+        if names:
+            add_each([self._progress[name] for name in names], self._weights(names), sign)
 
-    def take(self) -> None:
+    def _weights(self, names: Iterable[str]) -> list[Tensor]:
+        return [real(self._parameters[name].detach()) for name in names]
+
+    def take(self) -> Comm[None]:
         """Replace the progress in the weights by an outer step."""
         self._end_updates()
-        for step in self.steps:
-            lane = step.lane
-            direction = step.anchor.to(lane.live.device, copy=True)
-            changes = {field.name: field.of(direction) for field in lane.fields}
+        for step, parts, (lane, fields) in zip(self.steps, self.parts, self._lanes, strict=True):
+            if not lane.live.is_meta:
+                self._step(step, parts)
+            if self._site is None:
+                continue
+            self._flat.reclaim()
+            weights = [field.of(lane.live).view(-1) for field in _by_size(fields)]
+            for first in range(0, len(weights), self._site.size):
+                yield from gather(self._site, weights[first : first + self._site.size], lane.live.device, "outer step")
+
+    def _step(self, step: OuterStep, parts: Sequence[Lane]) -> None:
+        (options,) = step.optimizer.param_groups
+        earlier = dict(options)
+        for part in parts:
+            # Each part takes the same round, which begin() counts.
+            options.clear()
+            options.update(earlier)
+            direction = part.live.clone()
+            changes = {field.name: field.of(direction) for field in part.fields}
             with phase("shape"):
                 RULE.shape(changes, self._sender, Message(step.optimizer, EVERY, signs=False, isotropic=True))
             step.begin(self._sender, self._replicas, has_variates=False)
-            add_each(
-                [real(self._parameters[name].detach()) for name in changes], lane.views(step.step_alone(direction))
-            )
-            step.anchor.zero_()
+            step.step_some(changes)
+            add_each(self._weights(changes), part.views(part.live))
+            del direction, changes
+        step.anchor.zero_()
 
     @override
     def forget_weights(self, names: Collection[str]) -> None:
@@ -146,17 +172,29 @@ class ReplicaStep(Carried):
     @override
     def load_state_dict(self, state: list[dict[str, Any]]) -> None:
         """Continue from saved state."""
-        for step, saved in zip(self.steps, state, strict=True):
-            step.anchor.copy_(saved["progress"])
-            step.load_state_dict(saved["optimizer"])
+        for step, (_, fields), saved in zip(self.steps, self._lanes, state, strict=True):
+            own = saved if len(saved["progress"]) == step.lane.numel else _own_part(saved, fields, step.lane)
+            step.anchor.copy_(own["progress"])
+            step.load_state_dict(own["optimizer"])
 
 
-def _without_tables(lane: Lane, sender: Sender) -> Lane:
-    """Return a layout for the other tensors of a lane. Only the size, dtype and device of its ``live`` have a meaning."""
-    fields = []
-    offset = 0
-    for field in lane.fields:
-        if sender.role(field.name) != "table":
-            fields.append(Field(field.name, offset, field.shape))
-            offset += field.numel
-    return Lane(lane.live[:offset], fields)
+def _by_size(fields: Sequence[Field]) -> list[Field]:
+    """Return tensors in the order in which they are dealt to the ranks of a site."""
+    return sorted(fields, key=lambda field: -field.numel)
+
+
+def _packed(fields: Sequence[Field]) -> list[Field]:
+    offsets = accumulate((field.numel for field in fields), initial=0)
+    return [Field(field.name, offset, field.shape) for field, offset in zip(fields, offsets, strict=False)]
+
+
+def _own_part(saved: dict[str, Any], fields: Sequence[Field], own: Lane) -> dict[str, Any]:
+    """Return this rank's part of a state of 0.7.0, in which each rank has all tensors."""
+    names = {field.name for field in own.fields}
+    indices = [k for k, field in enumerate(fields) if field.name in names]
+    stored = _packed(fields)
+    # Torch matches the state with the tensors by their order in this list.
+    groups = [group | {"params": indices} for group in saved["optimizer"]["param_groups"]]
+    state = {k: value for k, value in saved["optimizer"]["state"].items() if k in indices}
+    progress = torch.cat([stored[k].of(saved["progress"]).view(-1) for k in indices])
+    return {"progress": progress, "optimizer": {"state": state, "param_groups": groups}}

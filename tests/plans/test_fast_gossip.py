@@ -9,7 +9,10 @@ from lightning.pytorch.strategies import StrategyRegistry
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
+from lightning_dopt.comm import lockstep
 from lightning_dopt.comm.simulated import SimulatedWorld
+from lightning_dopt.engine import build, outer_step, replica_step, rounded
+from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.engine.simulate import Simulation
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.topology import RoundRobin
@@ -54,6 +57,84 @@ def test_exchanges_keep_the_mean_and_bring_replicas_together(n, sync_every, orde
 def test_with_a_lossless_codec_the_rounding_rule_is_gossip():
     rounded, plain = (simulation(plans.gossip(codec=c)).run(9) for c in (dopt.compress.Rounded(dopt.Identity()), None))
     torch.testing.assert_close(weights_of(rounded), weights_of(plain))
+
+
+@pytest.mark.parametrize("order", ["atc", "cta", "awc"])
+@pytest.mark.parametrize(("n", "topology"), [(2, None), (5, None), (4, "ring"), (3, "complete")])
+def test_adding_the_messages_in_tiles_equals_mixing_whole_vectors(n, topology, order, monkeypatch):
+    monkeypatch.setattr(rounded, "DEVICE_TILE", 512)
+    plan = plans.gossip(topology, "rounded", order=order)
+    found = simulation(plan, n, drawn).run(2)
+    assert isinstance(found.engines[0].runners[0].lanes[0].channel, rounded.RoundedChannel)
+    monkeypatch.setattr(build, "only_adds", lambda *_: False)
+    expected = simulation(plan, n, drawn).run(2)
+    torch.testing.assert_close(weights_of(found), weights_of(expected), rtol=0, atol=1e-6)
+    assert found.bytes == expected.bytes
+
+
+def test_equal_weights_of_16_bits_stay_as_they_are():
+    run = simulation(
+        plans.fast_gossip("ring"), 4, lambda _: {k: v.bfloat16() for k, v in drawn(0).items()}, lambda *_: None
+    )
+    before = weights_of(run).clone()
+    assert torch.equal(weights_of(run.run(4)), before)
+
+
+def on_machines(plan, devices, replicas=3):
+    def backward(rank, weights, step):
+        noise(rank // devices, weights, step)
+
+    return simulation(plan.across_machines(devices), replicas * devices, backward=backward)
+
+
+@pytest.mark.parametrize("devices", [2, 8])
+@pytest.mark.parametrize("plan", [plans.fast_gossip(order="awc"), plans.compressed_ddp("identity", outer_step=True)])
+def test_devices_that_divide_the_work_in_parts_end_as_one_device(plan, devices, monkeypatch):
+    alone = on_machines(plan, 1).run(9)
+    monkeypatch.setattr(replica_step, "PART", 400)
+    monkeypatch.setattr(outer_step, "PART", 100)
+    divided = on_machines(plan, devices).run(9)
+    torch.testing.assert_close(weights_of(divided), weights_of(alone).repeat_interleave(devices, 0), rtol=0, atol=1e-5)
+    kept = [engine.replica_step.steps[0].anchor.numel() for engine in divided.engines]
+    assert set(kept) == {384 * max(1, len(SHAPES) // devices)}
+
+
+def test_a_replica_stays_whole_if_its_devices_round_differently():
+    run = on_machines(plans.fast_gossip(order="awc"), 2)
+    for group in run.optimizers[1].param_groups:
+        group["lr"] *= 1.001
+    for _ in range(9):
+        weights = weights_of(run.run(1))
+        assert torch.equal(weights[0], weights[1])
+
+
+def test_the_forecast_counts_the_shares():
+    plan = plans.fast_gossip(order="awc")
+    told = forecast(plan.across_machines(2), 6, SHAPES, 8)
+    assert told.bytes == on_machines(plan, 2).run(8).bytes
+    assert told.memory["outer step"] == 8 * 2 * 384
+
+
+def test_devices_take_their_part_of_a_state_in_which_each_has_all_tensors():
+    plan = plans.fast_gossip()
+    whole, resumed = (on_machines(plan, 2).run(6) for _ in range(2))
+    undivided = on_machines(plan, 1).run(6)
+    for rank, engine in enumerate(resumed.engines):
+        engine.forget_weights(SHAPES)
+        engine.replica_step.load_state_dict(copy.deepcopy(undivided.engines[rank // 2].replica_step.state_dict()))
+    torch.testing.assert_close(weights_of(resumed.run(6)), weights_of(whole.run(6)), rtol=0, atol=1e-5)
+
+
+def test_a_save_while_the_message_travels_leaves_the_weights_and_resumes_bit_for_bit():
+    whole, resumed = (on_machines(plans.fast_gossip(order="awc"), 2).run(5) for _ in range(2))
+    lockstep([engine.before_step() for engine in resumed.engines])
+    lockstep([engine.wait_pending() for engine in resumed.engines])
+    assert torch.equal(weights_of(resumed), weights_of(whole))
+    for engine in resumed.engines:
+        state = copy.deepcopy(engine.state_dict())
+        engine.take_rules(engine.rules, engine.plan)
+        engine.load_state_dict(state)
+    assert torch.equal(weights_of(resumed.run(4)), weights_of(whole.run(4)))
 
 
 @pytest.mark.parametrize("sync_every", [1, 4])

@@ -6,11 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from lightning_dopt.combine.base import Combine
-from lightning_dopt.compress._wire import TILE
+from lightning_dopt.compress._wire import DEVICE_TILE, TILE
 from lightning_dopt.compress.base import numel
 from lightning_dopt.compress.memory import Memory
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.lane_runner import LaneRunner
+from lightning_dopt.engine.replica_step import ReplicaStep
+from lightning_dopt.engine.rounded import RoundedChannel
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.storage import PART
 from lightning_dopt.engine.sync_runner import SyncRunner
@@ -37,23 +39,30 @@ class Need:
     freed: int = 0
 
 
-def in_flight(runners: Sequence[SyncRunner], one_at_a_time: bool = False) -> int:
+def in_flight(runners: Sequence[SyncRunner], one_at_a_time: bool = False, between: int = 0) -> int:
     """Return the peak over a run. Rounds of different syncs count together only if they can be in flight together.
 
     Args:
         runners: Those of all syncs.
         one_at_a_time: Whether each fragment is applied before the next is sent.
+        between: Bytes of scratch that are needed while no message is packed or unpacked.
     """
     needs = [(runner, _of_runner(runner)) for runner in runners if runner.lanes]
-    peaks = [0]
+    peaks = [between]
     for k, (runner, need) in enumerate(needs):
         others = sum(_meanwhile(other, theirs, runner, one_at_a_time) for other, theirs in needs if other is not runner)
-        peak = need.held + need.brief + others
+        peak = need.held + max(need.brief, between) + others
         if k > 0:
             previous, _ = needs[k - 1]
             peak += _last_answer(previous, runner)
         peaks.append(peak)
     return max(peaks)
+
+
+def of_replica_step(step: ReplicaStep | None) -> int:
+    """Return the bytes of scratch of a replica's own outer step: a copy of one part, and what orthogonalizes it."""
+    parts = [] if step is None else [part for of_lane in step.parts for part in of_lane]
+    return max((_vector(p) + scratch([f.shape for f in p.fields]) * p.live.itemsize for p in parts), default=0)
 
 
 def _meanwhile(other: SyncRunner, need: Need, runner: SyncRunner, one_at_a_time: bool) -> int:
@@ -221,6 +230,10 @@ def _of_payloads(channel: Channel) -> Need:
     vector = _vector(channel.lane)
     memory = channel.memory
     combine = channel.sync.combine
+    if isinstance(channel, RoundedChannel):
+        # The payloads of the tiles are joined, and later summed tile by tile.
+        brief = max(channel.nbytes, min(vector, 4 * DEVICE_TILE) + min(vector, 4 * TILE))
+        return Need(channel.nbytes + _received(channel), brief, freed=channel.nbytes)
     is_encoded = not channel.encoder.exact or memory is not None
     sums_in_place = not is_encoded and is_plain(combine) and combine.linear and channel.lane.numel > PART
     needs_result = not (channel.overwrites or sums_in_place)

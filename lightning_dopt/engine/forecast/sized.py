@@ -20,13 +20,14 @@ from lightning_dopt.engine.checks import ParameterChecks
 from lightning_dopt.engine.codec_fitter import CodecFitter
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.flight import Flight
-from lightning_dopt.engine.forecast.in_flight import LONG_RUN, in_flight
+from lightning_dopt.engine.forecast.in_flight import LONG_RUN, in_flight, of_replica_step
 from lightning_dopt.engine.forecast.world import AllMachines, AllRanks
 from lightning_dopt.engine.gradient_half import GradientHalf
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.link_fitter import LinkFitter
-from lightning_dopt.engine.placement import replica_step_bytes, state_bytes
+from lightning_dopt.engine.placement import state_bytes
+from lightning_dopt.engine.rounded import RoundedChannel
 from lightning_dopt.engine.shared_times import SharedTimes
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner
@@ -139,6 +140,8 @@ class SizedLane(LaneRunner):
         yield from self.flights.pop(0).finish()
         if self.outer is not None and self.outer.site is not None:
             yield from self.outer.gather(self.outer.site)
+        if isinstance(self.channel, RoundedChannel):
+            yield from self.channel.gather(self.lane.live)
 
     @override
     def drain(self) -> Comm[None]:
@@ -405,19 +408,20 @@ class SizedEngine(Engine):
 
     def memory(self) -> dict[str, int]:
         """Bytes beyond model, gradients and inner optimizer."""
+        steps = [] if self.replica_step is None else self.replica_step.steps
+        itemsize = getattr(torch, self.plan.state_dtype).itemsize
         used = {
             "gradient copy": self._copies,
             "corrections": sum(_size(c.state()) + sum(_size(t) for t in c.scratch()) for c in self._bound),
-            "outer step": replica_step_bytes(self.plan, self.parameters),
+            "outer step": sum(step.anchor.nbytes + itemsize * step.lane.numel for step in steps),
             "buffer message": _size(self.buffers.lane.live),
             "tracker copy": self._trackers(),
         }
         for lane in self.lanes:
             for purpose, nbytes in lane.memory().items():
                 used[purpose] = used.get(purpose, 0) + nbytes
-        used["in flight"] = max(
-            in_flight(self.all_runners, self.fitter is not None), self._moved_states(), self.masks.nbytes
-        )
+        rounds = in_flight(self.all_runners, self.fitter is not None, of_replica_step(self.replica_step))
+        used["in flight"] = max(rounds, self._moved_states(), self.masks.nbytes)
         used["kept for undo"] = self._undo_copies()
         return {purpose: nbytes for purpose, nbytes in used.items() if nbytes}
 
