@@ -19,6 +19,8 @@ FEW = 4
 """Up to so many directions, a step with the whole norm overshoots where rounds converge, and small convex problems diverge."""
 _TILE = 2**20
 """Elements of scratch at a time, unless one Gram matrix has more."""
+_HALF_TILE = 2**24
+"""The same for the Gram matrices in float16, whose iterations take 250 launches for any number of them."""
 _LARGE = 1024
 """Shorter side from which products on an accelerator take longer than their launches."""
 _HALF_NORM = 128.0
@@ -69,20 +71,25 @@ def _without_copies(tensors: dict[int, Tensor], share: float | Sequence[Tensor],
         tall = tensor.flatten(1)
         if tall.shape[0] < tall.shape[1]:
             tall = tall.T
-        if uses_half(tall):
-            _in_half(tall, _shares_of(share, [k]), project)
-        else:
-            talls[k] = tall
-            by_side.setdefault(tall.shape[1], []).append(k)
+        talls[k] = tall
+        by_side.setdefault(tall.shape[1], []).append(k)
 
     # Matrices with the same shorter side have Gram matrices of one shape, so their iterations run as a batch.
     for side, indices in by_side.items():
-        count = max(1, _TILE // side**2)
+        is_half = uses_half(talls[indices[0]])
+        count = _batch_size(side, is_half)
         for first in range(0, len(indices), count):
             batch = indices[first : first + count]
+            if is_half:
+                _in_half([talls[k] for k in batch], _shares_of(share, batch), project)
+                continue
             factors = _factors(torch.stack([_gram(talls[k]) for k in batch]), _shares_of(share, batch), project)
             for k, factor in zip(batch, factors, strict=True):
                 _multiply(talls[k], factor)
+
+
+def _batch_size(side: int, half: bool) -> int:
+    return max(1, (_HALF_TILE if half else _TILE) // side**2)
 
 
 def make_each_isotropic(stack: Tensor, share: float | Tensor = 1.0, project: bool = False) -> None:
@@ -105,25 +112,37 @@ def uses_half(matrix: Tensor) -> bool:
     return matrix.device.type != "cpu" and matrix.dtype == torch.float32 and min(matrix.shape) >= _LARGE
 
 
-def _in_half(tall: Tensor, share: float | Tensor, project: bool) -> None:
-    """Treat one matrix with products in float16; sums and norms stay in float32."""
-    side = tall.shape[1]
-    unit = (torch.linalg.vector_norm(tall) / _HALF_NORM).clamp_(min=torch.finfo(tall.dtype).tiny)
-    parts = torch.split(tall.div_(unit), side)
-    gram = tall.new_zeros(1, side, side)
-    for rows in parts:
-        gram += _symmetric_product(rows.T[None], rows[None])
-    norm = torch.linalg.matrix_norm(gram[0]).clamp_(min=1.0)  # unless it is zero
-    factor = _polynomial(gram.div_(norm), half=True)[0].half()
+def _in_half(talls: Sequence[Tensor], shares: float | Tensor, project: bool) -> None:
+    """Treat matrices that have the same shorter side with products in float16; sums and norms stay in float32."""
+    side = talls[0].shape[1]
+    units = torch.stack([torch.linalg.vector_norm(tall) for tall in talls])
+    units.div_(_HALF_NORM).clamp_(min=torch.finfo(units.dtype).tiny)
+    grams = units.new_zeros(len(talls), side, side)
+    for tall, unit, gram in zip(talls, units, grams, strict=True):
+        for rows in torch.split(tall.div_(unit), side):
+            gram.add_(_symmetric_product(rows.T[None], rows[None])[0])
+    norms = torch.linalg.matrix_norm(grams).clamp_(min=1.0)  # unless it is zero
+    factors = _polynomial(grams.div_(norms[:, None, None]), half=True).half()
+    energies = grams.diagonal(dim1=1, dim2=2).sum(1).clamp_(min=1.0)
+    for k, tall in enumerate(talls):
+        share = shares[k] if isinstance(shares, Tensor) else shares
+        _multiply_in_half(tall, factors[k], norms[k], energies[k], share, project)
+        tall.mul_(units[k])
+
+
+def _multiply_in_half(
+    tall: Tensor, factor: Tensor, norm: Tensor, energy: Tensor, share: float | Tensor, project: bool
+) -> None:
+    """Replace a matrix by the result, given the norm of its Gram matrix, and the trace of that after a division by it."""
+    parts = torch.split(tall, len(factor))
     products = [matmul(rows.half(), factor) for rows in parts]
     # These two also follow from the Gram matrix, but the factor would amplify its rounding errors a thousandfold.
     overlap = torch.stack([(rows * product).sum() for rows, product in zip(parts, products, strict=True)]).sum()
     square = torch.stack([product.float().square_().sum() for product in products]).sum()
-    energy = gram[0].diagonal().sum().clamp_(min=1.0)
     multiple = _multiple(energy, overlap / norm, square / norm, project)
     for rows, product in zip(parts, products, strict=True):
         result = product.float().mul_(multiple).mul_(rows != 0)  # keeps the zeros of pruned weights
-        rows.lerp_(result, share).mul_(unit)
+        rows.lerp_(result, share)
 
 
 def _symmetric_product(left: Tensor, right: Tensor) -> Tensor:
@@ -144,7 +163,7 @@ def scratch(shapes: Iterable[torch.Size]) -> int:
     """Return the most elements that :func:`make_isotropic` needs at a time for tensors of these shapes."""
     matrices = [(min(shape[0], shape.numel() // shape[0]), shape.numel()) for shape in shapes if _is_matrix(shape)]
     sides = Counter(side for side, _ in matrices)
-    for_iterations = [6 * min(count, max(1, _TILE // side**2)) * side**2 for side, count in sides.items()]
+    for_iterations = [6 * min(count, _batch_size(side, side >= _LARGE)) * side**2 for side, count in sides.items()]
     for_half = [elements // 2 + 3 * side**2 for side, elements in matrices if side >= _LARGE]
     return max(for_iterations + for_half, default=0)
 
