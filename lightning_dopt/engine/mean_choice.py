@@ -28,6 +28,8 @@ LARGE = 50_000_000
 """Number of parameters from which no mean is cheap while the link has not been timed."""
 _BITS = 3.125
 """The bits of a weight in the compressed mean, with the scales of its blocks."""
+_CLEAR = 0.08
+"""Seconds from which a probe of the link stands out from the delays of a busy machine."""
 _OF_RUN = 0.25
 """Gossip rounds the weights themselves, so its last mean is judged against at least this part of the whole run."""
 _ROUNDS = 3
@@ -110,15 +112,26 @@ class MeanChoice(Carried):
 
     def _time_link(self, device: torch.device) -> Comm[float]:
         """Return the time of a mean with one bit for each weight, without the latency."""
-        length = min(self._count // 32, PART_BYTES // 4)
-        seconds = []
-        # The first of each pair waits for late ranks, or opens the window of TCP.
-        for elements in (1, 1, length, length):
-            began = self._mean.world.now
-            zeros = yield from self._mean.mean(torch.zeros(elements, dtype=torch.float32, device=device), "consensus")
-            zeros[0].item()  # waits for an accelerator
-            seconds.append(self._mean.world.now - began)
-        return max(0.0, min(seconds[2:]) - min(seconds[:2])) * self._count / (32 * length)
+        # The first mean waits for late ranks.
+        latency = min((yield from self._time_mean(1, device)), (yield from self._time_mean(1, device)))
+        length = min(self._count // 64, PART_BYTES // 8)
+        estimates: list[float] = []
+        while True:
+            seconds = max(0.0, (yield from self._time_mean(length, device)) - latency)
+            estimates.append(seconds * self._count / (32 * length))
+            # The first probe also opens the window of TCP.
+            is_clear = len(estimates) > 1 and seconds > _CLEAR
+            if is_clear or 32 * min(estimates) <= FAST or length * 4 > PART_BYTES:
+                return min(estimates)
+            length *= 2
+
+    def _time_mean(self, length: int, device: torch.device) -> Comm[float]:
+        """Return the longest time that a rank takes for the mean of so many numbers."""
+        world = self._mean.world
+        began = world.now
+        zeros = yield from self._mean.mean(torch.zeros(length, dtype=torch.float32, device=device), "consensus")
+        zeros[0].item()  # waits for an accelerator
+        return float((yield world.all_reduce_max(zeros.new_tensor([world.now - began]), "consensus")))
 
     def choose(self, step: int, hurried: bool = False, is_last: bool = False) -> Mean:
         """Return the model to take after this step; ``hurried`` says that the process is about to be killed."""

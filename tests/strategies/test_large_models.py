@@ -150,7 +150,8 @@ def test_without_a_fitter_the_link_is_timed_once(name, tmp_path):
 
     (slow, fast), (other, _) = on_ranks(job, timeout=240)
     count = len(slow["final"])
-    assert [8 * sent / count for sent in slow["bytes"]] == pytest.approx([bits + 2, bits, bits], abs=0.9)
+    assert [8 * sent / count for sent in slow["bytes"]] == pytest.approx([bits + 1.5, bits, bits], abs=0.9)
+    assert 32 < 8 * fast["bytes"][0] / count < 33.5, "one probe shows that the link is fast"
     assert slow["total"] - slow["before"] < (bits + 1) * count / 8, "the last validation has the final model"
     assert torch.equal(slow["validated"], other["validated"])
     assert torch.equal(slow["validated"], slow["final"])
