@@ -21,6 +21,7 @@ from lightning_dopt.engine.forecast.world import AllRanks
 from lightning_dopt.flat import stacks
 from lightning_dopt.outer import newton_schulz
 from tests.support.device_tools import DEVICE, MARKS, device_ranks
+from tests.support.trainer_tools import flat
 
 pytestmark = MARKS
 WIDTH, DEPTHS = 192, (16, 32)
@@ -102,6 +103,51 @@ def test_a_step_makes_no_copy_of_the_model(device, devices, precision, offload, 
         assert told == pytest.approx(peak, rel=0.05)
         assert copied == pytest.approx(2 * offload, abs=0.1)
         assert decoded == 2 / devices
+
+
+class Unlike(LightningModule):
+    """Has strides of its own. Its outer steps differ between devices, as with other kernels."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.ModuleList(nn.Linear(24, 24) for _ in range(3))
+        self.layers[1].weight = nn.Parameter(torch.randn(24, 24).T / 5)
+        self.seen = []
+
+    def training_step(self, batch):
+        x = torch.arange(24, device=self.device).mul(batch + 1).sin().to(self.dtype)
+        return sum(layer(x).square().mean() for layer in self.layers)
+
+    def on_train_batch_end(self, _, batch, index):
+        self.seen.append(flat(self).cpu())
+        if index == 10:  # within a step, while its message travels
+            self.trainer.save_checkpoint(self.path)
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), 1e-2)
+
+
+def on_unlike_gpus(place, precision):
+    os.environ.update(NODE_RANK=str(place.rank // 2), LOCAL_RANK=str(place.rank % 2))
+
+    def fit(name, resumed=None):
+        module = Unlike()
+        module.path = place.folder / name
+        options = {"devices": 2, "num_nodes": 2, "max_steps": 9, "accumulate_grad_batches": 2, "precision": precision}
+        place.trainer("fast_gossip", **options).fit(module, DataLoader(range(200)), ckpt_path=resumed)
+        return torch.stack(module.seen)
+
+    with mock.patch.object(newton_schulz, "COEFFICIENTS", (3.4445 + 0.01 * place.rank, -4.775, 2.0315)):
+        return fit("first.ckpt"), fit("second.ckpt", place.folder / "first.ckpt")
+
+
+@pytest.mark.parametrize("precision", ["32-true", "bf16-true"])
+def test_a_replica_stays_whole_on_unlike_gpus_and_resumes_within_a_step(device, precision):
+    wholes, resumed = zip(*device.run(on_unlike_gpus, 4, DEVICE, precision), strict=True)
+    assert torch.equal(wholes[0], wholes[1])
+    assert not torch.equal(wholes[1], wholes[2])
+    assert all(torch.equal(whole[-1], again[-1]) for whole, again in zip(wholes, resumed, strict=True))
 
 
 class Launches(TorchDispatchMode):

@@ -15,6 +15,7 @@ from lightning_dopt.engine import build, outer_step, replica_step, rounded
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.engine.simulate import Simulation
 from lightning_dopt.outer import BoundedNesterov
+from lightning_dopt.privacy.audit.neighbor import Neighbor
 from lightning_dopt.topology import RoundRobin
 
 SHAPES = {"a": (16, 24), "b": (24, 16), "c": (8, 48), "d": (384,)}
@@ -78,6 +79,15 @@ def test_equal_weights_of_16_bits_stay_as_they_are():
     )
     before = weights_of(run).clone()
     assert torch.equal(weights_of(run.run(4)), before)
+
+
+@pytest.mark.parametrize("order", ["atc", "awc"])
+def test_an_audit_sees_the_messages_and_changes_nothing(order):
+    followed, plain = (simulation(plans.fast_gossip(order=order)).run(1) for _ in range(2))
+    neighbor = Neighbor(followed.engines[0])
+    assert neighbor.attach()
+    torch.testing.assert_close(weights_of(followed.run(2)), weights_of(plain.run(2)), rtol=0, atol=1e-6)
+    assert all(tap.complete for tap in neighbor._taps)
 
 
 def on_machines(plan, devices, replicas=3):
