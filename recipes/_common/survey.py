@@ -97,7 +97,9 @@ class Survey:
         plain = {split_of(value, alone=True) for value in counts}
         holds_out = bool(kinds & {"val", "test"})
         if _MAY_BE_SET.fullmatch(column):
-            return (holds_out and None not in kinds) or (plain != {None} and (holds_out or len(counts) > 1))
+            # The stage of a whole shard may be "early development".
+            are_all_splits = None not in kinds and column.lower() not in ("stage", "phase")
+            return (holds_out and are_all_splits) or (plain != {None} and (holds_out or len(counts) > 1))
         has_other_rows = counts.total() < self.rows or not is_whole
         has_training = "train" in plain or ("train" in kinds and None not in kinds)
         are_most = 2 * sum(counts[value] for value in counts if split_of(value)) >= counts.total()  # unlike in titles

@@ -70,6 +70,7 @@ def refusal(read, **options) -> str:
         ({"dataset": ["vienna", "graz"], "about": ["web development", "a test", "food"]}, [12, 0, 0]),
         ({"about": ["web development", "a test"]}, [12, 0, 0]),
         ({"name": ["Train", "Test", "Bus", "Car", "Ship", "Tram"]}, [12, 0, 0]),
+        ({"stage": ["early development"]}, [12, 0, 0]),
         ({"split": ["default"], "passed_test": [0, 1]}, [12, 0, 0]),
     ],
 )

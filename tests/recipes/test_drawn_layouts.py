@@ -22,7 +22,6 @@ DISTRACTIONS = {
     "width": lambda k: 2,
     "passed_test": lambda k: k % 2,
     "stage": lambda k: ("early development", "adult")[k % 2],
-    "category": lambda k: "xy"[k // 2 % 2] if k else "y",
 }
 
 
@@ -44,9 +43,12 @@ def write_rows(draw, root: str, truth: list, inputs, ending: str, ways: list[str
     label = draw(st.sampled_from(["label", "class", "target"]))
     others = draw(st.lists(st.sampled_from(sorted(DISTRACTIONS)), unique=True, max_size=3))
     yes, no = draw(st.sampled_from([(1, 0), (True, False), ("Y", "N"), ("x", "")]))
+    has_category = draw(st.booleans())
     files = {}
     for k, (number, name, split) in enumerate(truth):
         row = {other: DISTRACTIONS[other](k) for other in others} | inputs(number) | {label: name}
+        if has_category:  # it may have the counts of the labels, but never sorts the rows as they do
+            row["category"] = "xy"[sum(earlier[1:] == (name, split) for earlier in truth[:k])]
         flag = int(split == "train")
         flags = {f"is_{own}": yes if own == split else no for own in SPELLINGS}
         cells = {"column": {column: names[split]}, "is_train": {"is_train": flags["is_train"]}, "flags": flags}
