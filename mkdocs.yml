@@ -34,7 +34,7 @@ plugins:
         api_methods.md: reference/api_methods.md
         apply.md: reference/api_components.md#apply
         asynchronous.md: methods/failures.md#asynchronous-training
-        bare_torch.md: components/index.md#without-lightning
+        bare_torch.md: reference/api_other.md#engine
         bilevel.md: methods/founding_papers.md#bilevel-optimization
         checkpoints.md: guides/checkpoints.md
         choosing.md: guides/choose.md
@@ -43,7 +43,7 @@ plugins:
         coming_from.md: reference/coming_from.md
         command_line.md: reference/command_line.md
         components/apply.md: reference/api_components.md#apply
-        components/bare_torch.md: components/index.md#without-lightning
+        components/bare_torch.md: reference/api_other.md#engine
         components/codec.md: reference/api_components.md#compressors-and-memories
         components/combine.md: reference/api_components.md#combine
         components/corrections.md: reference/api_components.md#corrections
@@ -153,7 +153,7 @@ plugins:
         reference/compare.md: reference/api_other.md#comparisons
         reference/corrections.md: reference/api_components.md#corrections
         reference/earlier_names.md: guides/upgrading.md
-        reference/engines.md: components/index.md#without-lightning
+        reference/engines.md: reference/api_other.md#engine
         reference/files.md: reference/api_other.md#files
         reference/gpus.md: guides/gpus.md
         reference/hosted_scripts.md: guides/hosted_scripts.md

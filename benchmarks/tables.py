@@ -31,6 +31,8 @@ COMPUTED = {
     "one_bit": "benchmarks.support.published:one_bit",
     "long_rounds": "benchmarks.support.published:long_rounds",
     "outer_momentum": "benchmarks.support.published:outer_momentum",
+    "sent_models": "benchmarks.strategies.replica.speed:sent",
+    "step_times": "benchmarks.strategies.replica.speed:steps",
     "memory": "benchmarks.engine.scale.report:cost",
     "pretrained_links": "benchmarks.strategies.pipeline.pretrained_links:table",
     "finetune_split": "benchmarks.recipes.split:table",

@@ -1,4 +1,16 @@
-"""Link speeds, and a virtual clock: how long a run would take on a network of given bandwidth and latency."""
+"""Link speeds, and a virtual clock: how long a run would take on a network of given bandwidth and latency.
+
+All forecasts use this model of a link. Its ``latency`` is a round trip, which is twice the one-way time of ``--ms``, because a
+gloo sender waits for its receiver:
+
+| operation | seconds |
+|---|---|
+| all-reduce of ``B`` bytes over ``n`` ranks | ``2 (n - 1) latency + 2 (n - 1) / n B / bandwidth`` |
+| all-gather of ``p`` bytes per rank | ``(n - 1) (latency + p / bandwidth)`` |
+| exchange with neighbors | ``latency + bytes / bandwidth``, the larger of sent and received |
+
+``link.all_reduce(B, n)``, ``link.all_gather(p, n)`` and ``link.exchange(bytes)`` return these times.
+"""
 
 from __future__ import annotations
 

@@ -52,6 +52,61 @@ Terms:
 
 Methods that return a ``Comm`` are generators, which yield wherever they wait for other ranks. Their local variables stay alive
 during that wait, so a name for a large tensor can raise the peak of memory.
+
+Without Lightning
+-----------------
+
+The engine works around the optimizer step of any loop. ``dopt.attach`` makes these calls for you, and leaves the mean model on
+all ranks.
+
+| call | place |
+|---|---|
+| ``engine.before_step()`` | before the forward pass of a step (the first micro-batch, if you accumulate) |
+| ``engine.on_gradients()`` | after backward, before clipping and ``optimizer.step()`` |
+| ``engine.after_step()`` | after ``optimizer.step()`` |
+| ``engine.finish()`` | after the last step |
+| ``engine.consensus()`` | whenever you want the distance from the mean replica, and the mean |
+| ``engine.wait_pending()`` | before ``engine.state_dict()``, if messages may be pending |
+
+Each call returns a generator that yields where it must wait; ``engine.run(...)`` drives it.
+
+The docstring of ``Engine`` shows such a loop. Pass each trainable parameter once, in the same order on all ranks. The engine
+moves them into flat buffers; they stay the same tensor objects, so the optimizer may be made before or after.
+
+The first ``before_step`` compares hashes, and gives all ranks the weights of rank 0 where the plan sends only gradients or
+changes; ``engine.shares_start = False`` turns that off. After overwriting weights, run ``engine.restart()`` on all ranks.
+
+Exact diffusion needs ``lr``, syncs of optimizer states need ``optimizer_state``, and methods that take the steps themselves
+need ``optimizers``. In float16, pass the loss scale to ``watch_gradients`` and ``on_gradients``. With ``gradient_groups``, call
+``on_gradients(group=k)``.
+
+Create a ``ProcessGroupWorld`` at the same point on all ranks. With its ``leave_out``, skip the forward and backward pass while
+``engine.is_late``.
+
+``engine.state_dict()`` holds the whole state of this replica's plan: anchors, outer optimizers, error memories, pending
+messages, counters. Save it on each rank, with the model and the inner optimizer. To resume, copy the weights in place, since
+they are views of the engine's buffers, and call ``load_state_dict``.
+
+``Simulation`` covers problems that are given as a function. For a custom loop use simulated worlds and ``lockstep``, which runs
+the generators of all ranks until each waits for the others. ``run`` of a single simulated rank raises ``SyncError``, since no
+other rank would answer.
+
+```python
+import torch
+
+import lightning_dopt as dopt
+from lightning_dopt.comm import lockstep
+
+worlds = dopt.SimulatedWorld.create(2)
+weights = [torch.full((3,), float(rank)) for rank in range(2)]
+engines = [dopt.Engine(dopt.plans.local_sgd(1), {"w": w}, world) for w, world in zip(weights, worlds)]
+with torch.no_grad():
+    lockstep([engine.after_step() for engine in engines])
+assert all(torch.equal(w, torch.full((3,), 0.5)) for w in weights)
+assert worlds[0].ledger.entries["parameters"].bytes == 12  # an all-reduce of 12 bytes over two ranks
+```
+
+Asynchronous, elastic, pipelined, sharded, zeroth-order and bilevel training have engines of their own, in their packages.
 """
 
 from lightning_dopt.engine.engine import Engine

@@ -46,7 +46,7 @@ def _key(method: str, layout: tuple[int, int], link: float) -> str:
 
 
 def sent() -> tables.Table:
-    """The models that leave a server in a step."""
+    """The models that leave the network card of a server in a step, with the headers of TCP. ``step_times`` has the method."""
     runs = tables.stored("servers")
     rows = []
     for method, name in METHODS.items():
@@ -55,7 +55,28 @@ def sent() -> tables.Table:
 
 
 def steps() -> tables.Table:
-    """The time of a step against its computing, for each link."""
+    """The time of a step against its computing, for each link.
+
+    Real ranks run over gloo, and each server has one emulated link. The model has 2 MB, and a step computes by sleeping for
+    half a second. NCCL was not measured. The peers have buckets of an eighth of the model, so that they overlap as they would
+    with a large one; only torch's PowerSGD hook has a single bucket. Decent-DP 0.2.3 uses its topology for servers,
+    ``alternating-exp-ring``, which crosses the link in every second step; with one device each it uses ``complete``.
+
+    "Link 4" is a link on which sending one model takes as long as four steps compute. Methods also differ in the steps that
+    they need, so choose by the time to the same loss.
+
+    On two servers, NCCL's tree sends one model, while gloo's ring sends nearly two. The fair peers there are the two rows in
+    two levels, which stand for DDP and its fp16 hook. A step of ``compressed_ddp`` is faster than one with fp16 in each column,
+    and slower than one with the PowerSGD hook.
+
+    Three things bound our times:
+
+    * All ranks share two cores. They average within a server, encode and start transfers between the layers of the backward
+      pass. The row of ``slow_link`` shows what a step costs almost without a link.
+    * Gradients cannot leave before the backward pass has completed a bucket, which takes 0.42 steps here. With their bytes,
+      that makes at least 2.0 steps for eight bits on the slower link, and 1.26 for four bits.
+    * Gossip hides one step's worth of sending. On the slower link, its time is that of the link.
+    """
     runs = tables.stored("servers")
     cases = [(layout, link) for layout, links in LAYOUTS.items() for link in links]
     columns = ["strategy", *(f"{servers} servers of {devices}, link {link}" for (servers, devices), link in cases)]
