@@ -49,6 +49,8 @@ class Account:
     """The role of each file, folder or column."""
     faults: list[str] = field(default_factory=list)
     """The causes to name if nothing is left to train on."""
+    guesses: list[str] = field(default_factory=list)
+    """The warnings about the level of the classes."""
 
     def note(self, role: str, things: Iterable[object]) -> None:
         """Give a role to those of some files, folders or columns that have none yet."""

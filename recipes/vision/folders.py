@@ -232,7 +232,9 @@ def places_of(
         places = _by_tables(folder, known, tables) if tables else places
     elif account.judges:
         known.complete(places, classes, tables)
-    account.refuse_doubts([] if folder.tables else doubts)
+    if not folder.tables:
+        account.refuse_doubts(doubts)
+        folder.doubts += account.guesses
 
     used = {table.file.resolve() for table in (given + near if account.judges else folder.tables)}
     for file in (file for file in others if not used or file.resolve() not in used):

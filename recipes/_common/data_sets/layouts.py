@@ -110,7 +110,12 @@ def judged(
     if is_open and len(tops) > 1 and len(kinds) > 1:
         account.note(f"folders within the classes (or {options[1]})", inner)
         if len(inner) < len(pairs):  # either level sorts all images, as with photo/dog and sketch/dog
-            doubts.append(f"the classes may be {listed(tops, 3)} ({options[0]}) or {listed(inner, 3)} ({options[1]})")
+            choice = f"the classes may be {listed(tops, 3)} ({options[0]}) or {listed(inner, 3)} ({options[1]})"
+            if _is_series(tops):
+                doubts.append(choice)
+            else:
+                # Nothing tells this from cat/indoor and dog/indoor, which must keep training as they are.
+                account.guesses.append(f"{choice}; the first are taken")
     for path, (split, label) in found.items():
         found[path] = (_held_out_by(rests[path].split("/")) or split if split == "train" else split), label
     return found, doubts

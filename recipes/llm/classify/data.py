@@ -153,6 +153,8 @@ class LabeledTexts(TextData):
         classes = list(map(str, self._given or ()))
         found, doubted = layouts.judged(found, classes, None, self._account, 2 * ["list them in --data.classes"])
         self._doubts += doubted
+        for guess in self._account.guesses:
+            warnings.warn(f"{root}: {guess}", stacklevel=1)
         return {file: found.get(folders[file], documents[file]) for file in documents}
 
     def _is_list_of_classes(self, file: Path) -> bool:
