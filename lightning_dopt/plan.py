@@ -193,7 +193,7 @@ class Plan(Part):
         scale_tables: Whether gossip and ``slow_link`` scale Adam's options for embedding tables with the number of replicas,
             see :mod:`lightning_dopt.engine.table_steps`. Other plans never do, nor does a run that began without it.
         outer_step: Whether each replica applies the outer step of ``slow_link`` to its own progress, in every fourth
-            step. That sends nothing, and needs 8 bytes for each weight outside of embedding tables.
+            step. That sends nothing to other machines, and needs 8 bytes for each weight outside of embedding tables.
 
     Raises:
         ValueError: an argument out of range, or syncs that cannot be combined.

@@ -2,8 +2,9 @@
 
 The devices of a machine that form one replica average their gradients over NCCL. Each then codes and sends one share of
 quantized or exact gradients, and of rounds like DiLoCo's. That divides the coding and the error memory, and uses all network
-cards. The first device sends all other messages whole, and broadcasts what it receives. Among these are gossip, low-rank and
-sparse gradients, and gradients with a checksum, a correction or a memory other than error feedback.
+cards. The first device sends all other messages whole, and broadcasts what it receives. Among these are gossip other than
+``fast_gossip``, low-rank and sparse gradients, and gradients with a checksum, a correction or a memory other than error
+feedback.
 """
 
 from __future__ import annotations

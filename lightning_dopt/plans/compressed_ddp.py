@@ -17,7 +17,7 @@ def compressed_ddp(codec: OrName[Codec] | None = None, *, outer_step: bool = Fal
     Args:
         codec: Compresses the gradients; ``None`` means ``Int8()``. A bare lossy compressor is wrapped in ``ErrorFeedback``; pass
             another memory to replace it. ``LowRank(r)`` gives PowerSGD.
-        outer_step: Whether the outer step of ``slow_link`` follows every fourth step of the optimizer. It sends nothing.
+        outer_step: Whether the outer step of ``slow_link`` follows every fourth step of the optimizer. It uses no link.
 
     Source: Karimireddy et al., "Error Feedback Fixes SignSGD", arXiv 1901.09847; Vogels et al., "PowerSGD",
     arXiv 1905.13727.
@@ -35,7 +35,7 @@ def adaptive_ddp(*, outer_step: bool = False) -> Plan:
     It is ``compressed_ddp("adaptive")``, and moves among eight bits, four bits, and low-rank factors in four bits.
 
     Args:
-        outer_step: Whether the outer step of ``slow_link`` follows every fourth step of the optimizer. It sends nothing.
+        outer_step: Whether the outer step of ``slow_link`` follows every fourth step of the optimizer. It uses no link.
 
     Source: Vogels et al., "PowerSGD", arXiv 1905.13727, with sums in four bits.
     """

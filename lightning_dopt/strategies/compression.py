@@ -30,7 +30,7 @@ class CompressedDDPStrategy(ReplicaStrategy):
         codec: Packs the gradients, such as ``TopK(0.01)`` (the largest hundredth of the elements). What a lossy compressor leaves
             out is sent in later steps (``ErrorFeedback``). ``None`` means ``Int8()``, a quarter of DDP's bytes.
             ``"adaptive"`` follows the link, as ``strategy="adaptive_ddp"`` does.
-        outer_step: Whether the outer step of ``slow_link`` follows every fourth step of the optimizer. It sends nothing.
+        outer_step: Whether the outer step of ``slow_link`` follows every fourth step of the optimizer. It uses no link.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``.
 
     See :func:`lightning_dopt.plans.compressed_ddp` for the sources.

@@ -9,10 +9,8 @@ dopt fit -c vision/finetune --data.path photos --data.weights weights.csv
 ```
 
 The first word names the recipe that the data is for. ``--path`` and ``--trusted`` take what its ``--data.path`` takes. What
-``--path`` holds out is not weighed, and ``--split`` and ``--split_by`` choose as in a fit.
-So do ``--labels``, ``--classes`` and ``--ignore_labels``.
-``--trusted`` is divided in the same
-way, or used whole if that fails or leaves nothing.
+``--path`` holds out is not weighed, and ``--split`` and ``--split_by`` choose as in a fit. So do ``--labels``, ``--classes``
+and ``--ignore_labels``. ``--trusted`` is divided in the same way, or used whole if that fails or leaves nothing.
 
 | recipe | gets a weight | the model that judges | default ``--model`` |
 |---|---|---|---|
