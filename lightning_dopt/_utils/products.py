@@ -26,14 +26,16 @@ def is_rounded(operand: Tensor) -> bool:
     return precision not in ("none", "ieee")
 
 
-def matmul(left: Tensor, right: Tensor, out: Tensor | None = None) -> Tensor:
-    """Return ``left @ right``, without autocast and without rounded operands."""
+def matmul(left: Tensor, right: Tensor, out: Tensor | None = None, rough: bool = False) -> Tensor:
+    """Return ``left @ right``, without autocast. Only ``rough`` allows rounded operands, for results that are sent in four bits."""
     kind = left.device.type
     if torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind):
         with torch.autocast(kind, enabled=False):
-            return matmul(left, right, out)
-    if not is_rounded(left):
+            return matmul(left, right, out, rough)
+    if rough or not is_rounded(left):
         return torch.matmul(left, right, out=out)
+    if _has_thin_factors(left, right):
+        return torch.matmul(*_side_by_side(left, right), out=out)
     product = _in_float64(left, right) if left.is_cpu else _in_parts(left, right)
     return product if out is None else out.copy_(product)
 
@@ -41,7 +43,9 @@ def matmul(left: Tensor, right: Tensor, out: Tensor | None = None) -> Tensor:
 def add_matmul(result: Tensor, left: Tensor, right: Tensor, beta: float = 1.0, alpha: float = 1.0) -> Tensor:
     """Set ``result`` to ``beta * result + alpha * left @ right`` and return it, for matrices or batches of them."""
     if is_rounded(left):
-        return result.mul_(beta).add_(matmul(left, right), alpha=alpha)
+        if not _has_thin_factors(left, right):
+            return result.mul_(beta).add_(matmul(left, right), alpha=alpha)
+        left, right = _side_by_side(left, right)
     # Autocast leaves operations in place alone.
     add = result.addmm_ if result.dim() == 2 else result.baddbmm_
     return add(left, right, beta=beta, alpha=alpha)
@@ -58,6 +62,20 @@ def _in_parts(left: Tensor, right: Tensor) -> Tensor:
     product = (left - left_high) @ right_high
     product += left_high @ (right - right_high)
     return product.add_(left_high @ right_high)
+
+
+def _has_thin_factors(left: Tensor, right: Tensor) -> bool:
+    """Return whether a product on a GPU is so much larger than its operands that :func:`_side_by_side` pays."""
+    are_matrices = min(left.dim(), right.dim()) > 1
+    return not left.is_cpu and are_matrices and 3 * left.shape[-1] < min(left.shape[-2], right.shape[-1])
+
+
+def _side_by_side(left: Tensor, right: Tensor) -> tuple[Tensor, Tensor]:
+    """Return operands whose product is the sum of the three of :func:`_in_parts`, so that it is written only once."""
+    left_high = _leading_bits(left)
+    right_high = _leading_bits(right)
+    lefts = torch.cat([left - left_high, left_high, left_high], -1)
+    return lefts, torch.cat([right_high, right - right_high, right_high], -2)
 
 
 def _leading_bits(tensor: Tensor) -> Tensor:

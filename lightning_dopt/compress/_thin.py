@@ -14,7 +14,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.products import add_matmul, matmul
 from lightning_dopt.flat.slots import add_each, copy_each
-from lightning_dopt.flat.stacks import at_once
+from lightning_dopt.flat.stacks import at_once, stack
 
 _ROWS = 1 << 18
 """Elements of the result processed at a time when columns are added one by one."""
@@ -22,20 +22,20 @@ _FEW = 4
 """Up to this many columns, a product with a matrix is fastest column by column."""
 
 
-def times(matrices: Sequence[Tensor], q: Tensor) -> Tensor:
+def times(matrices: Sequence[Tensor], q: Tensor, rough: bool = False) -> Tensor:
     """``M_i Q_i`` for matrices (a, b) and ``q`` (count, b, r): (count, a, r)."""
     if q.device.type != "cpu":
-        return matmul(torch.stack(list(matrices)), q)
+        return matmul(stack(matrices), q, rough=rough)
     rows = q.mT.contiguous()
     if q.shape[-1] <= _FEW:
         return torch.stack([matmul(m, row.T) for m, row in zip(matrices, rows, strict=True)])
     return torch.stack([matmul(row, m.T) for m, row in zip(matrices, rows, strict=True)]).mT.contiguous()
 
 
-def transposed_times(matrices: Sequence[Tensor], p: Tensor) -> Tensor:
+def transposed_times(matrices: Sequence[Tensor], p: Tensor, rough: bool = False) -> Tensor:
     """``M_i^T P_i`` for matrices (a, b) and ``p`` (count, a, r): (count, b, r)."""
     if p.device.type != "cpu":
-        return matmul(torch.stack(list(matrices)).mT, p)
+        return matmul(stack(matrices).mT, p, rough=rough)
     rows = p.mT.contiguous()
     return torch.stack([matmul(row, m) for m, row in zip(matrices, rows, strict=True)]).mT.contiguous()
 

@@ -261,12 +261,12 @@ def _rounded_rounds(
     """PowerSGD with rounded sums, on the residuals of error feedback.
 
     Rounding ``P`` only turns the subspace. What it takes from ``Q`` and from whole tensors stays in the residuals. Factors travel
-    column by column, since their columns differ in size.
+    column by column, since their columns differ in size. The products that find them may use TF32, whose errors stay there too.
     """
     if groups:
         for group, q in zip(groups, orthonormal_each([group.q for group in groups]), strict=True):
             group.q = q
-        first = [group.times(group.q).mT for group in groups]
+        first = [group.times(group.q, rough=True).mT for group in groups]
         own = join_stacks(first)
         mean = (yield own) / size
         bases = orthonormal_each([each.mT for each in split_stacks(mean, first)])
@@ -277,7 +277,8 @@ def _rounded_rounds(
             group.add_products(room.owns, group.q, 1.0, clear=False)
             group.p = basis
 
-    second = [group.transposed_times(group.p).mT for group in groups] + [room.owns[i][None] for i in whole]
+    second = [group.transposed_times(group.p, rough=True).mT for group in groups]
+    second += [room.owns[i][None] for i in whole]
     own = join_stacks(second)
     means = split_stacks((yield own) / size, second)
     taken = split_stacks(own.neg_(), second)
@@ -324,13 +325,13 @@ class _Group:
     def __init__(self, members: list[int], shape: tuple[int, int], unit: bool, transposed: bool) -> None:
         self.members, self.shape, self.unit, self.transposed = members, shape, unit, transposed
 
-    def times(self, q: Tensor) -> Tensor:
+    def times(self, q: Tensor, rough: bool = False) -> Tensor:
         """Multiply the matrices that are factored by ``q``."""
-        return transposed_times(self.matrices, q) if self.transposed else times(self.matrices, q)
+        return (transposed_times if self.transposed else times)(self.matrices, q, rough)
 
-    def transposed_times(self, p: Tensor) -> Tensor:
+    def transposed_times(self, p: Tensor, rough: bool = False) -> Tensor:
         """Multiply their transposes by ``p``."""
-        return times(self.matrices, p) if self.transposed else transposed_times(self.matrices, p)
+        return (times if self.transposed else transposed_times)(self.matrices, p, rough)
 
     def add_products(self, tensors: Sequence[Tensor], q: Tensor, factor: float, clear: bool) -> None:
         """Add ``factor p q^T`` to the tensors of this group among those of the message, in their own layout."""
