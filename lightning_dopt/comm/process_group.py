@@ -133,6 +133,7 @@ class ProcessGroupWorld(PointToPoint):
         if size > 1:
             groups.connect(group)
         self.group = group
+        self.sends_in_turn = "nccl" in dist.get_backend_config(group)
         if diagnose is not None:
             self.diagnose = diagnose
         self.leave_out = timing

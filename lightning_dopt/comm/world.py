@@ -88,6 +88,8 @@ class World(ABC):
     """In a part, the numbers that its ranks have in the whole."""
     has_parts = False
     """Whether :meth:`part` is possible."""
+    sends_in_turn = False
+    """Whether an operation begins only when the one before it has ended, as under NCCL."""
     can_block = True
     """Whether a hook may wait for a transfer, outside :meth:`run`."""
     _step = 0

@@ -28,6 +28,7 @@ class Flight:
         terms: Payloads with their weights, if the apply adds them to the live tensor. The result is empty then.
         hops: How many waits there are until the result is complete.
         done: How many of the ``hops`` are over.
+        pending: The present hop.
         side: The stream that packs and unpacks the message; ``None``: the current one.
     """
 
@@ -41,7 +42,7 @@ class Flight:
         self.hops = 1
         self.done = 0
         self._comm = comm
-        self._pending: Pending | None = None
+        self.pending: Pending | None = None
         self._result: Tensor | None = None
 
     def start(self) -> None:
@@ -53,13 +54,13 @@ class Flight:
         """Continue the coroutine with the result of the last hop, on the flight's stream."""
         if self.side is None:
             # At the end this drops the last transfer, which frees the bytes that were received.
-            self._pending = self._run_to_next_wait(answer)
+            self.pending = self._run_to_next_wait(answer)
             return
         with self.side.work():
             pending = self._run_to_next_wait(answer)
         # Here the last transfer is kept, since the side stream may still be reading its bytes.
         if pending is not None:
-            self._pending = self.side.waiting(pending)
+            self.pending = self.side.waiting(pending)
 
     def _run_to_next_wait(self, answer: object) -> Pending | None:
         """Return the next transfer that the coroutine waits for, or ``None`` once it has its result."""
@@ -77,7 +78,7 @@ class Flight:
     @property
     def is_on_first_hop(self) -> bool:
         """Whether the message has been sent, and nothing of it was waited for."""
-        return self._pending is not None and self.done == 0
+        return self.pending is not None and self.done == 0
 
     def finish(self) -> Comm[Tensor]:
         """Wait for the rest and return the combined result; calling it again returns the same."""
@@ -93,10 +94,10 @@ class Flight:
         if self._result is not None:
             return
         # A channel that sends serially has not started its flight.
-        if self._pending is None:
+        if self.pending is None:
             self.start()
             return
-        answer = yield self._pending
+        answer = yield self.pending
         self.done += 1
         with phase("decode"):
             self._continue(answer)

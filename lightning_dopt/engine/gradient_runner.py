@@ -29,6 +29,7 @@ from lightning_dopt.compress._precision import full_precision
 from lightning_dopt.engine import hops
 from lightning_dopt.engine.alarm import Alarm
 from lightning_dopt.engine.bucket_order import BucketOrder
+from lightning_dopt.engine.convoy import Convoy
 from lightning_dopt.engine.nonfinite import FINITE, silence_bucket
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.engine.unreached import unreached
@@ -82,7 +83,8 @@ class GradientRunner:
         self.names = {field.name for copy in copies for field in copy.lane.fields}
         self.copies = copies
         self._order = BucketOrder([copy.lane for copy in copies], parameters)
-        self._hops = hops.Hops()
+        self.convoy = Convoy(copies[0].lane.live.device)
+        self._hops = hops.Hops(self.convoy)
         self.scale: float | None = None
         """The loss scale of a watched step. Messages and memories are free of it, since it changes between steps."""
         self._has_lacked_gradients = False
@@ -165,7 +167,7 @@ class GradientRunner:
         self._sent = 0
         self._only_counts = False
         self._order.begin_pass()
-        self._hops = hops.Hops()
+        self._hops = hops.Hops(self.convoy)
         self.nonfinite = FINITE
 
     def expect_only(self, loss: Tensor | None) -> None:
@@ -182,9 +184,10 @@ class GradientRunner:
                 del names[name]
 
     def agree_on_order(self, world: World) -> Comm[None]:
-        """After the first watched step, take the order of its backward pass. Collective."""
+        """After the first watched step, take the order of its backward pass, and measure the link. Collective."""
         if self._order.is_open:
             yield from self._order.agree(world, self.copies[0].lane.live.device, self.runner.label)
+            yield from self.convoy.measure([lane.channel for lane in self.runner.lanes], world)
 
     def collect(self) -> None:
         """Before the last backward of a step that is not watched: move each bucket's gradients there, and send nothing."""
@@ -261,7 +264,9 @@ class GradientRunner:
             is_last = self._sent == len(self.order)
             if is_last and self._flags_changed is not None:
                 self.alarm.write(live, raised=self._flags_changed())
+            self.convoy.admit(lane.channel)
             lane.send(self.step, self.runner.rounds)
+            self.convoy.depart_if_full()
             world = lane.channel.world.whole or lane.channel.world
             # This also runs after backward, since another rank may have sent the same bucket from a hook.
             if self._missing and world.can_block:
@@ -291,13 +296,14 @@ class GradientRunner:
         while self._sent < len(self.order):
             self._send_next()
             self._adopt()
+        self.convoy.depart()
         self._missing = self._collecting = None
         # A step that is not watched does not look for the alarm.
         self._flags_changed = None
 
     def wait_pending(self) -> Comm[None]:
         """Wait for all buckets."""
-        yield from hops.complete([self.runner.lanes[k] for k in self.order])
+        yield from hops.complete([self.runner.lanes[k] for k in self.order], self.convoy)
         yield from self.runner.wait_pending()
 
     @property

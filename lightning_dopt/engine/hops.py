@@ -1,7 +1,7 @@
 """Moves buckets of gradients from hop to hop, so that a second phase travels while backward still computes.
 
 A hop is one transfer: the mean within a machine, or a phase between machines. Each wait follows from the sizes and the order of
-the buckets, and never from a clock. So all ranks launch in one order across all communicators, as NCCL demands.
+the buckets, and never from a rank's own clock. So all ranks launch in one order across all communicators, as NCCL demands.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from lightning_dopt.comm.world import Comm
+from lightning_dopt.engine.convoy import Convoy, HeldExchange
 from lightning_dopt.engine.lane_runner import LaneRunner
 
 
@@ -19,38 +20,58 @@ class _Travelling:
     behind: int = 0
     """The gradients that have been sent since its present hop began."""
 
+    launched: int | None = None
+    """The gradients of all buckets in the launch of that hop; ``None`` while the convoy holds it."""
+
+    def note_launch(self) -> None:
+        """Look whether the present hop has begun."""
+        pending = self.lane.flights[-1].pending
+        if isinstance(pending, HeldExchange):
+            self.launched = None if pending.joined is None else pending.numel
+        else:
+            self.launched = self.lane.lane.numel
+
     @property
     def is_due(self) -> bool:
         """Whether the hop has had its time. It takes longer only if the link is slower than backward, and is busy meanwhile."""
         is_inside = self.lane.channel.begins_inside and self.lane.flights[-1].is_on_first_hop
-        return is_inside or 2 * self.behind >= self.lane.lane.numel
+        return is_inside or (self.launched is not None and 2 * self.behind >= self.launched)
 
 
 class Hops:
     """The buckets of one step that have not yet begun their last hop between machines."""
 
-    def __init__(self) -> None:
+    def __init__(self, convoy: Convoy) -> None:
+        self._convoy = convoy
         self._travelling: list[_Travelling] = []
 
     def after_send(self, lane: LaneRunner) -> Comm[None]:
         """Start the next hop of the earlier buckets that are due."""
         # The newest has the shortest wait, and then keeps the link busy during the longer ones.
         for earlier in reversed(self._travelling):
-            earlier.behind += lane.lane.numel
+            if earlier.launched is not None:
+                earlier.behind += lane.lane.numel
             if earlier.is_due:
                 earlier.behind = 0
                 yield from earlier.lane.flights[-1].advance()
+                self._convoy.depart_if_full()
         self._travelling.append(_Travelling(lane))
         self._travelling = [each for each in self._travelling if _has_more_to_send(each.lane)]
+        for each in self._travelling:
+            each.note_launch()
 
 
-def complete(lanes: Sequence[LaneRunner]) -> Comm[None]:
+def complete(lanes: Sequence[LaneRunner], convoy: Convoy) -> Comm[None]:
     """After backward, start all remaining hops, and decode each bucket while later ones still travel."""
     for lane in lanes:
         yield from lane.leave_site()
+        convoy.depart_if_full()
+    convoy.depart()
     while sending := [lane for lane in lanes if _has_more_to_send(lane)]:
         for lane in sending:
             yield from lane.flights[-1].advance()
+            convoy.depart_if_full()
+        convoy.depart()
     flights = [lane.flights[-1] for lane in lanes if _may_advance(lane)]
     for k, flight in enumerate(flights):
         yield from flight.advance()

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from torch import Tensor
 
-from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.comm.world import Comm, Pending, World
 from lightning_dopt.compress.base import Rounds
 from lightning_dopt.compress.packing import Packing
 from lightning_dopt.compress.rounded_sum import rounded_sum
@@ -25,6 +25,9 @@ class Transfers:
         inspection: Checks what arrives.
         buffers: Memory for what arrives.
     """
+
+    hold: Callable[[Mapping[int, Tensor], Mapping[int, int]], Pending] | None = None
+    """Takes the place of ``World.exchange`` if messages wait for a :class:`~.convoy.Convoy`."""
 
     def __init__(
         self, world: World, topology: Topology, label: str, inspection: Inspection, buffers: BufferPool
@@ -59,12 +62,17 @@ class Transfers:
         """The messages of all ranks."""
         # A checksum belongs to the step of the send, and a delayed message is checked in a later step.
         step = self.world.step
-        rows = yield self.world.gather_messages(
-            self.inspection.add_checksum(payload, step), self.label, self.buffers.boxes
-        )
-        contributors = self.world.weights
-        received = {j: row for j, row in enumerate(rows) if contributors is None or j in contributors}
-        received = self.inspection.open(received, step)
+        if self.hold is not None:
+            other = 1 - self.world.rank
+            received = yield from self.swap({other: payload}, {other: len(payload)}, payload)
+            received[self.world.rank] = payload
+        else:
+            rows = yield self.world.gather_messages(
+                self.inspection.add_checksum(payload, step), self.label, self.buffers.boxes
+            )
+            contributors = self.world.weights
+            received = {j: row for j, row in enumerate(rows) if contributors is None or j in contributors}
+            received = self.inspection.open(received, step)
         self.inspection.check(received, dict.fromkeys(received, packing), step)
         return received
 
@@ -101,7 +109,10 @@ class Transfers:
         with_checksums = {id(t): inspection.add_checksum(t, step) for t in send.values()}
         send = {j: with_checksums[id(t)] for j, t in send.items()}
         lengths = {j: nbytes + inspection.nbytes for j, nbytes in receive.items()}
-        pending = self.world.exchange(send, lengths, self.label, self.buffers.boxes(lengths))
+        if self.hold is not None:
+            pending = self.hold(send, lengths)
+        else:
+            pending = self.world.exchange(send, lengths, self.label, self.buffers.boxes(lengths))
         if own is not None:
             pending.unite(own)
         return inspection.open((yield pending), step)

@@ -27,7 +27,7 @@ PLANS = MADE | {
 HARMLESS = {
     "BufferPool": "memory that each message overwrites",
     "Flight.buffers": "likewise",
-    "Flight._pending": "a transfer that is complete",
+    "Flight.pending": "a transfer that is complete",
     "PackedGradients": "is gathered before each message",
     "ChannelState._kept": "is copied before each message that may be undone",
     "GradientRunner.norms": "are judged within their step",
