@@ -98,10 +98,7 @@ class Builder:
         self._averages_in_buckets = plan.has_one_sender and self._sends_each_gradient(of_gradients)
         """Whether the mean within a machine is the first hop of the plan's own buckets, which then leave during backward."""
         # All ranks of a machine must see a damaged message, to undo their memories together.
-        self._in_shares = in_shares and self._averages_in_buckets and not plan.checksum
-        if plan.fits_codec:
-            # All rungs have one residual, and low ranks need whole matrices.
-            self._in_shares = False
+        self.in_shares = in_shares and self._averages_in_buckets and not plan.checksum
         reads_gradients = bool(of_gradients or corrections)
         self.averages_first = plan.has_one_sender and reads_gradients and not self._averages_in_buckets
         for index, (sync, label) in enumerate(zip(plan, plan.labels(), strict=True)):
@@ -127,7 +124,7 @@ class Builder:
             others, inside = self.world.counterparts(within), self.world.site(within)
             return RoundedChannel(between_machines(sync), lane, others, *arguments, inside=inside)
         slot = sync.what.slot
-        if slot == "gradients" and self._in_shares and divides_gradients(sync) and in_two_levels(sync, self.world):
+        if slot == "gradients" and self.in_shares and divides_gradients(sync) and in_two_levels(sync, self.world):
             return make_channel(sync, lane, self.world, *arguments, **options)
         channel = make_channel(between_machines(sync), lane, self._machines, *arguments, **options)
         if slot == "buffers" or (slot == "gradients" and self._averages_in_buckets):

@@ -15,7 +15,10 @@ from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.engine.build import Builder
 from lightning_dopt.engine.codec_ladder import CODECS, CodecLadder, StepTimes
+from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.shared_times import SharedTimes
+from lightning_dopt.engine.sites import SiteChannel
+from lightning_dopt.engine.sync_runner import lanes_of
 
 _EVERY = 4
 """Steps of a measurement. The messages of the second are timed, times leave after the third, and are read after the fourth."""
@@ -25,6 +28,8 @@ _SETTLED = 3
 
 class CodecFitter(SharedTimes):
     """Changes the codec of the gradients, on all ranks after the same step. Residuals and warm starts stay.
+
+    The devices of a machine divide the dense rungs, and their residuals. Low ranks need whole matrices on each device.
 
     A virtual clock knows no overlap with the backward pass. There the run takes the rung that real ranks are expected to take.
     The arguments are those of :class:`~lightning_dopt.engine.link_fitter.LinkFitter`.
@@ -38,7 +43,7 @@ class CodecFitter(SharedTimes):
         self._travel.has_begun = self._report_travel.has_begun = self._clock.reached
         self.masked = masked
         lanes = [lane.lane for runner in self.runners for lane in runner.lanes]
-        self.ladder = CodecLadder(field.shape for lane in lanes for field in lane.fields)
+        self.ladder = CodecLadder((field.shape for lane in lanes for field in lane.fields), len(lanes))
         self._steps = 0
         self._has_pinged = False
         self._virtual_mark = 0.0 if self.world.link is None else self._busy_seconds()
@@ -74,7 +79,10 @@ class CodecFitter(SharedTimes):
             yield from self._copy_ahead()
         elif place == 0:
             yield from self.wait_pending()
+            in_shares = self._lanes_in_shares()
             self._choose_rung()
+            if not self._lanes_in_shares():
+                yield from self._join_residuals(in_shares)
             self._clock.forget()
 
     def _own_times(self) -> StepTimes:
@@ -109,6 +117,34 @@ class CodecFitter(SharedTimes):
             assert memory is not None
             sync.codec = memory.in_phase(self.ladder.rung, self.codec)
             self.builder.replace_sync(runner, sync)
+            for lane in runner.lanes:
+                self._resize_residual(lane)
+
+    def _lanes_in_shares(self) -> list[LaneRunner]:
+        return [lane for lane in lanes_of(self.runners) if isinstance(lane.channel, SiteChannel)]
+
+    def _resize_residual(self, lane: LaneRunner) -> None:
+        """Cut this device's share out of a whole residual, or put it among zeros, as a new channel needs it."""
+        state = lane.channel.state
+        length = lane.channel.encoder.lane.numel
+        if len(state.memory["residual"]) == length:
+            return
+        old = state.fetch()["residual"]
+        new = old.new_zeros(length)
+        start = self.world.rank % self.builder.plan.within * min(len(old), length)
+        source, target = (old[start:], new) if length < len(old) else (old, new[start:])
+        target[: len(source)] = source[: len(target)]
+        state.memory = {"residual": new}
+        state.working_dtypes = {}
+        lane.channel.set_storage(lane.storage)
+
+    def _join_residuals(self, lanes: list[LaneRunner]) -> Comm[None]:
+        """Give each device the shares of the others."""
+        for lane in lanes:
+            fetched = lane.channel.state.fetch()
+            inside = self.world.site(self.builder.plan.within)
+            yield inside.all_reduce(fetched["residual"], f"{lane.channel.label}/site", overhead=True)
+            lane.channel.state.put_back(fetched)
 
     def begin_on(self, rung: int) -> None:
         """Continue on the rung of an earlier engine, and measure again."""

@@ -26,7 +26,7 @@ _STEPS_EXPONENT = 0.05
 _TIE = 1.04
 """A better codec may have so many times the lowest cost."""
 _LAST_BUCKET = 1 / 8
-"""The share of the bytes that no backward pass can hide."""
+"""The share of the bytes that no backward pass is assumed to hide, on a rung that has not been measured."""
 _BACKWARD = 2 / 3
 _CLEAR_GAIN = 1.25
 """One measurement is enough for a move that promises this factor. Others wait for a second."""
@@ -45,6 +45,11 @@ def hops_of(rung: int, machines: int) -> int:
     return CODECS[rung].sums_per_message * rounded_sum.hops(machines)
 
 
+def launches_of(travel: float, latency: float, buckets: int) -> float:
+    """Return in how many parts a step's messages leave, if buckets travel together until their bytes outlast the latency."""
+    return min(buckets, max(1.0, travel / latency)) if latency else buckets
+
+
 class StepTimes(NamedTuple):
     """The seconds of a whole step, and those in which its bytes occupy the link."""
 
@@ -61,9 +66,10 @@ class StepTimes(NamedTuple):
 
 
 class CodecLadder:
-    """Chooses among the rungs that suit tensors of these shapes. Equal measurements give equal choices on all ranks."""
+    """Chooses among the rungs that suit tensors of these shapes in so many buckets. Equal times give equal choices."""
 
-    def __init__(self, shapes: Iterable[Shape]) -> None:
+    def __init__(self, shapes: Iterable[Shape], buckets: int = 1) -> None:
+        self._buckets = buckets
         counts = Counter(map(tuple, shapes))
         self.nbytes: dict[int, int] = {}
         for rung, codec in enumerate(CODECS):
@@ -104,8 +110,10 @@ class CodecLadder:
         seconds = {}
         for rung, nbytes in self.nbytes.items():
             travel = link.transfer(all_reduce_bytes(nbytes, machines))
-            waiting = max(travel - _BACKWARD * (1 - _LAST_BUCKET) * step_seconds, _LAST_BUCKET * travel)
-            seconds[rung] = step_seconds + waiting + hops_of(rung, machines) * link.latency
+            latency = hops_of(rung, machines) * link.latency
+            parts = launches_of(travel, latency, self._buckets)
+            busy = travel + parts * latency
+            seconds[rung] = step_seconds + max(busy - _BACKWARD * (1 - 1 / parts) * step_seconds, busy / parts)
         return self._best(seconds) if step_seconds else 0
 
     def observe(self, times: StepTimes) -> None:

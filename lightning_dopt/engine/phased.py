@@ -46,7 +46,8 @@ def make_channel(
         assert size is not None
         inside = world.site(size)
         others = world.counterparts(size)
-        between = make_channel(among_sites, share_of(lane, size), others, seed, label, share, checksum)
+        own = share_of(lane, size)
+        between = make_channel(among_sites, own, others, seed, label, share, checksum, shared_memory=shared_memory)
         return SiteChannel(sync, lane, world, seed, label, inside, between)
     compressor, _ = as_compressor(sync.codec)
     kind: type[Channel] = Channel

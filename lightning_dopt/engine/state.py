@@ -219,6 +219,8 @@ class EngineState:
 
     @property
     def _has_shares(self) -> bool:
+        if self.codec_fitter is not None:
+            return self.codec_fitter.builder.in_shares
         lanes = lanes_of(gradient.runner for runners in self.gradients for gradient in runners)
         return self.plan.has_one_sender and any(isinstance(lane.channel, SiteChannel) for lane in lanes)
 

@@ -11,10 +11,17 @@ from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.corrections import ClipLocal
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.sync.apply import Blocking
+from lightning_dopt.sync.what import Gradients
 from lightning_dopt.topology import Complete, Hierarchical, Sites, Topology
 
 if TYPE_CHECKING:
     from lightning_dopt.plan import Plan, Sync
+
+_BUCKETS = 8
+"""The last bucket of gradients travels after backward, so it should have no more than this part of them."""
+_SMALLEST_MB = 0.25
+_MB_FOR_EACH_RANK = 0.1
+"""A machine sends a part of a bucket to each rank of the others. Smaller ones cost more in calls than their overlap saves."""
 
 
 def over(sync: Sync, topology: Topology) -> Sync:
@@ -89,6 +96,12 @@ def divides_gradients(sync: Sync) -> bool:
     needs_whole_tensors = compressor.layerwise or compressor.adaptive or bool(compressor.codecs)
     has_plain_memory = memory is None or type(memory) is ErrorFeedback
     return is_by_element and not needs_whole_tensors and has_plain_memory and sync.combine == Mixing()
+
+
+def quantized_bucket_mb(nbytes: int, other_ranks: int) -> float:
+    """Return the size of the buckets in which so many bytes of gradients are quantized for the ranks of other machines."""
+    size = max(nbytes / _BUCKETS / 1e6, _MB_FOR_EACH_RANK * other_ranks, _SMALLEST_MB)
+    return min(round(size, 2), Gradients().bucket_mb)
 
 
 def keeps_replicas_equal(plan: Plan) -> bool:

@@ -11,6 +11,7 @@ import lightning_dopt as dopt
 from lightning_dopt import Plan, Simulation, Sync, plans
 from lightning_dopt._earlier.rules import Rules
 from lightning_dopt.comm import lockstep
+from lightning_dopt.engine.codec_ladder import CODECS, CodecLadder
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.topology import Hierarchical, OnePeerExponential, Ring
 from tests.support.device_plans import PARTS, accepted, plan_of, world_size
@@ -151,6 +152,62 @@ def test_a_resumed_run_keeps_the_senders_of_its_gradients(in_shares):
     resume(resumed, whole)
     assert has_gradients_in_shares(resumed) == in_shares
     assert torch.equal(weights(resumed.run(3)), weights(whole.run(3)))
+
+
+def on_rungs(run, rungs):
+    """Take four steps on each rung."""
+    for rung in rungs:
+        with mock.patch.object(CodecLadder, "expected", return_value=rung):
+            run.run(4)
+    return run
+
+
+LADDER = {"link": dopt.Link(mbit=1.0), "step_seconds": 1.0}
+LOW = len(CODECS) - 4
+
+
+@pytest.mark.parametrize(("devices", "options"), [(2, {}), (5, {}), (2, {"offload": True})], ids=str)
+def test_devices_divide_the_dense_rungs_and_lose_no_residual_on_the_way(devices, options):
+    def run(plan):
+        def backward(rank, tensors, step):
+            for p in tensors.values():
+                p.grad = drawn(p.shape, 100 * step + rank)
+
+        def zeros(rank):
+            return {name: torch.zeros(shape) for name, shape in SHAPES.items()}
+
+        across = plan.across_machines(devices)
+        return Simulation(across, 2 * devices, zeros, backward, lambda p: torch.optim.SGD(p, 1.0), **LADDER, **options)
+
+    adaptive, exact = run(plans.adaptive_ddp()), run(plans.compressed_ddp(dopt.Identity()))
+    for rung in (1, LOW, LOW + 1, 0, LOW):
+        found, expected = weights(on_rungs(adaptive, [rung])), weights(exact.run(4))
+        kept = [engine.channels("gradients")[0].tensors()["memory.residual"] for engine in adaptive.engines]
+        assert len(kept[0]) == (MODEL // 4 if rung >= LOW else -(-MODEL // 4 // devices))
+        by_machine = torch.cat(kept).view(2, -1)[:, : MODEL // 4]
+        assert (found == found[0]).all()
+        torch.testing.assert_close(found[0] - by_machine.mean(0), expected[0], rtol=0, atol=1e-4)
+
+
+@pytest.mark.parametrize("in_shares", [True, False])
+@pytest.mark.parametrize("saved", [1, LOW])
+def test_a_resumed_ladder_keeps_its_senders(saved, in_shares):
+    plan = plans.adaptive_ddp().across_machines(2)
+    with mock.patch.object(dopt.Engine, "rules", Rules(gradients_in_shares=in_shares)):
+        whole = on_rungs(simulation(plan, 6, **LADDER), [saved])
+    resumed = simulation(plan, 6, **LADDER)
+    resume(resumed, whole)
+    assert has_gradients_in_shares(resumed) == in_shares
+    assert torch.equal(*(weights(on_rungs(run, [0, LOW, LOW])) for run in (resumed, whole)))
+
+
+def test_the_forecast_follows_a_ladder_out_of_its_shares():
+    plan = plans.adaptive_ddp().across_machines(2)
+    slow = {"link": dopt.Link(mbit=0.001), "step_seconds": 1.0}
+    expected = forecast(plan, 4, SHAPES, 10, **slow)
+    run = simulation(plan, 4, **slow).run(10)
+    assert isinstance(expected.codec, dopt.LowRank)
+    assert run.bytes == expected.bytes
 
 
 @pytest.mark.parametrize("options", [{}, {"order": "awc"}, {"rounds": 2}, {"correction": "gradient_tracking"}], ids=str)

@@ -164,6 +164,16 @@ def test_latency_alone_keeps_eight_bits():
     assert forecast(plans.adaptive_ddp(), 4, SHAPES, 8, dopt.Link(ms=500), 1.0).codec == dopt.Int8()
 
 
+def test_the_ladder_counts_the_buckets():
+    """Eight bits travel for half a step, which backward hides only if they leave in parts."""
+    ladder = CodecLadder(WIDE, 82)
+    link = dopt.Link(mbit=16e-6 * ladder.nbytes[0])
+    assert ladder.expected(link, 2, 1.0) == 0
+    assert CodecLadder(WIDE, 1).expected(link, 2, 1.0) > 0
+    # Now each of 20 launches also waits for a round trip.
+    assert ladder.expected(dopt.Link(link.mbit, ms=12.5), 2, 1.0) > 0
+
+
 # ---------------------------------------------------------------------- whole runs
 
 

@@ -22,7 +22,7 @@ from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.compress.packing import Packing
 from lightning_dopt.engine.codec_ladder import CODECS, CodecLadder
 from lightning_dopt.engine.forecast.cost import Shapes
-from lightning_dopt.flat.slots import FlatTensors, buckets
+from lightning_dopt.flat.slots import FlatTensors, Lane, buckets
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.apply import Delay
 from lightning_dopt.sync.ladder import (
@@ -101,7 +101,7 @@ def closed_form(
             return None
         return closed_form(on_rung(plan, rung), n, shapes, link, step_seconds)
     if plan.fits_codec and plan.within == 1:
-        codec = CODECS[CodecLadder(shapes.values()).expected(common, n, step)]
+        codec = CODECS[CodecLadder(shapes.values(), len(_buckets(plan.syncs[0], shapes))).expected(common, n, step)]
         plan = Plan([Sync(what=plan.syncs[0].what, codec=ErrorFeedback(codec))])
     nbytes = torch.zeros(1, dtype=torch.float64)
     waiting = 0.0
@@ -196,18 +196,21 @@ def _messages(sync: Sync, n: int, shapes: Shapes, link: Link) -> list[_MessageCo
         return None
     if sync.combine.extra_bytes or sync.combine.exchanges(sync.topology, n) != 1:
         return None
-    names = sync.what.select({k: math.prod(s) for k, s in shapes.items()})
-    flat = FlatTensors({name: torch.empty(tuple(shapes[name]), device="meta") for name in names})
-    parts = [part for lane in flat.select(names) for part in buckets(lane, sync.what.bucket_mb * 1e6)]
     found = []
     # Buckets with equal shapes have equal costs, which are computed once.
-    layouts = Counter(tuple(tuple(field.shape) for field in part.fields) for part in parts)
+    layouts = Counter(tuple(tuple(field.shape) for field in part.fields) for part in _buckets(sync, shapes))
     for layout, count in layouts.items():
         message = _message(sync, n, layout, link)
         if message is None:
             return None
         found.append(_MessageCost(count * message.nbytes, [count * seconds for seconds in message.seconds]))
     return found
+
+
+def _buckets(sync: Sync, shapes: Shapes) -> list[Lane]:
+    names = sync.what.select({k: math.prod(s) for k, s in shapes.items()})
+    flat = FlatTensors({name: torch.empty(tuple(shapes[name]), device="meta") for name in names})
+    return [part for lane in flat.select(names) for part in buckets(lane, sync.what.bucket_mb * 1e6)]
 
 
 def _message(sync: Sync, n: int, shapes: tuple[Shape, ...], link: Link) -> _MessageCost | None:

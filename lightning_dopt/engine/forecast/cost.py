@@ -155,7 +155,7 @@ def forecast(
     engine = SizedEngine(plan, named, world, {"buffers": torch.empty(buffers, device=META)}, lr)
     if engine.fitter is not None and not short_rounds:
         engine.fitter.short = None
-    memory = engine.memory()
+    memory = engine.peak_memory()
     means = Means(engine, one_per_rank("forecast", link, n) or [Link()], crossing=not inside_sites)
 
     run = _DryRun(engine, world, means, may_avoid_mean=evaluate == "auto")

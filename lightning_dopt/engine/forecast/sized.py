@@ -18,6 +18,7 @@ from lightning_dopt.engine.build import Builder, selected
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.checks import ParameterChecks
 from lightning_dopt.engine.codec_fitter import CodecFitter
+from lightning_dopt.engine.codec_ladder import FOUR_BITS
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.forecast.in_flight import LONG_RUN, in_flight, of_replica_step
@@ -45,8 +46,12 @@ class SizedLane(LaneRunner):
 
     def __init__(self, sync: Sync, lane: Lane, channel: Channel, *options: Any) -> None:
         super().__init__(sync, lane, channel, *options)
-        self.world = cast(AllRanks, channel.world)
         self._loads: dict[Channel, tuple[list[Tensor], Tensor]] = {}
+
+    @property
+    def world(self) -> AllRanks:
+        """That of the present channel."""
+        return cast(AllRanks, self.channel.world)
 
     @override
     def own_step(self, step: int, leaves: bool) -> None:
@@ -405,6 +410,16 @@ class SizedEngine(Engine):
         copies = [lane.lane.live.nbytes for lane in lanes if lane.copies_live and lane.sync.apply.merge.elementwise]
         of_own_steps = sum(lane.memory()["own steps"] for lane in lanes)
         return state_bytes(self.plan, self.parameters) + of_own_steps + max(copies, default=0)
+
+    def peak_memory(self) -> dict[str, int]:
+        """Before the first step, return :meth:`memory` with the codec that needs most, since a run may come to each."""
+        found = [self.memory()]
+        if self.codec_fitter is not None:
+            rungs = self.codec_fitter.ladder.nbytes
+            self.codec_fitter.begin_on(min((rung for rung in rungs if rung > FOUR_BITS), default=0))
+            found.append(self.memory())
+            self.codec_fitter.begin_on(0)
+        return max(found, key=lambda used: sum(used.values()))
 
     def memory(self) -> dict[str, int]:
         """Bytes beyond model, gradients and inner optimizer."""

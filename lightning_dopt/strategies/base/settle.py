@@ -17,20 +17,15 @@ from lightning_dopt.strategies.base.clipping import with_clip
 from lightning_dopt.strategies.base.embeddings import missed_tables, with_tables
 from lightning_dopt.strategies.base.machines import Machines
 from lightning_dopt.sync.apply import Blocking
-from lightning_dopt.sync.two_levels import keeps_replicas_equal
+from lightning_dopt.sync.two_levels import keeps_replicas_equal, quantized_bucket_mb
 from lightning_dopt.sync.what import Gradients
 from lightning_dopt.topology.data_weights import uncounted, with_weights
 
 Within = int | Literal["auto"] | None
 
 _BUCKET_MB = Gradients().bucket_mb
-_BUCKETS = 8
-"""The last bucket of gradients travels after backward, so it should have no more than this part of them."""
 _SMALLEST_MB_WITHIN = 1.0
 """Smaller buckets within a machine would save no memory that matters."""
-_SMALLEST_MB = 0.25
-_MB_FOR_EACH_RANK = 0.1
-"""A machine sends a part of a bucket to each rank of the others. Smaller ones cost more in calls than their overlap saves."""
 
 
 @dataclass(frozen=True)
@@ -214,9 +209,7 @@ def _bucket_mb(module: nn.Module | None, machines: Machines) -> float:
     if module is None:
         return _BUCKET_MB
     nbytes = sum(p.nbytes for p in module.parameters() if p.requires_grad and not nn.parameter.is_lazy(p))
-    other_ranks = (machines.count - 1) * machines.size
-    size = max(nbytes / _BUCKETS / 1e6, _MB_FOR_EACH_RANK * other_ranks, _SMALLEST_MB)
-    return min(round(size, 2), _BUCKET_MB)
+    return quantized_bucket_mb(nbytes, (machines.count - 1) * machines.size)
 
 
 # ---------------------------------------------------------------------- their effects

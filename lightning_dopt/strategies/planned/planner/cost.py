@@ -19,12 +19,13 @@ from lightning_dopt.comm.link import Link
 from lightning_dopt.compress import LowRank
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import mean_choice, shared_model
-from lightning_dopt.engine.codec_ladder import CodecLadder, hops_of
+from lightning_dopt.engine.codec_ladder import CodecLadder, hops_of, launches_of
 from lightning_dopt.engine.forecast import Forecast, forecast
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form, settled
 from lightning_dopt.flat.slots import Field, Lane, buckets
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.ladder import FRAGMENTS, Rung
+from lightning_dopt.sync.two_levels import quantized_bucket_mb
 from lightning_dopt.sync.what import Gradients
 
 from . import evidence
@@ -237,7 +238,7 @@ def slow_link_rung(run: Workload, within: int = 1) -> Rung:
 
 def settled_ladder(run: Workload, within: int = 1) -> CodecLadder:
     """Return the ladder of ``adaptive_ddp``, on the rung that is expected in a run."""
-    ladder = CodecLadder(run.parameters.values())
+    ladder = CodecLadder(run.parameters.values(), len(_buckets("adaptive_ddp", run, within)))
     ladder.begin_on(ladder.expected(run.link, run.n // within, run.step_seconds))
     return ladder
 
@@ -291,10 +292,14 @@ def _gradients(method: str, options: Options, run: Workload) -> tuple[float, tup
     latency = min(whole, run.link.all_reduce(0, run.n) if method in ("ddp", "powersgd") else run.link.latency)
     if method == "adaptive_ddp":
         latency = whole - run.link.transfer(int(message.bytes_per_step))
-    first, last = _outer_buckets(run)
+    parts = _buckets(method, run)
+    first, last = parts[-1].numel / run.count, parts[0].numel / run.count
+    # Each launch pays the latency. Only encoded messages travel together.
+    launches = len(parts) if method in ("ddp", "powersgd") else launches_of(whole - latency, latency, len(parts))
+    busy = whole + (launches - 1) * latency
     backward = evidence.BACKWARD * run.step_seconds if run.backward_seconds is None else run.backward_seconds
-    waiting = max(whole - (1 - first) * backward, latency + last * (whole - latency))
-    return message.bytes_per_step, (waiting, waiting, whole)  # a busy processor may hide nothing
+    waiting = max(busy - (1 - first) * backward, latency + last * (whole - latency))
+    return message.bytes_per_step, (waiting, waiting, busy)  # a busy processor may hide nothing
 
 
 def _message(method: str, run: Workload) -> ClosedForm:
@@ -327,14 +332,16 @@ def _shared_link(run: Workload) -> Link:
     return Link(run.link.mbit * (run.n - 1) / (run.within * (run.n - run.within)), run.link.ms)
 
 
-def _outer_buckets(run: Workload) -> tuple[float, float]:
-    """The shares of the first and the last bucket in all gradients."""
+def _buckets(method: str, run: Workload, within: int = 1) -> list[Lane]:
+    """The buckets of the gradients. The last of them leaves first."""
     sizes = [math.prod(shape) for shape in run.parameters.values()]
     fields = [
         Field("", offset, torch.Size([size])) for offset, size in zip(accumulate([0, *sizes]), sizes, strict=False)
     ]
-    parts = buckets(Lane(torch.empty(run.count, device="meta"), fields), 1e6 * Gradients().bucket_mb)
-    return parts[-1].numel / run.count, parts[0].numel / run.count
+    size = Gradients().bucket_mb
+    if method in ("compressed_ddp", "adaptive_ddp"):
+        size = quantized_bucket_mb(4 * run.count, run.n // within - 1)
+    return buckets(Lane(torch.empty(run.count, device="meta"), fields), 1e6 * size)
 
 
 def _rounds(method: str, options: Options, run: Workload) -> tuple[float, tuple[float, ...]]:
