@@ -5,6 +5,7 @@
   trains, validates, stops on SIGTERM, resumes, tests and predicts, and equals the CPU. Rows have up to 4 ranks; with fewer GPUs
   they share one, over gloo.
 * Two hosted machines, and the copies, waits and memory of their rounds, see ``hosted.py``.
+* The three advised names on two servers of two devices: memory, copies, launches and memory traffic, see ``advised.py``.
 * Time of a step and peak memory on the byte GPT in bfloat16, compiled, compared with Lightning's DDP.
 * CR-Net and the dense model of 130 million parameters.
 
@@ -36,7 +37,7 @@ from torch.utils.data import DataLoader
 
 import lightning_dopt as dopt
 from benchmarks.compress.compressors import COMPRESSORS
-from benchmarks.gpu import hosted, life
+from benchmarks.gpu import advised, hosted, life
 from benchmarks.gpu.page import PAGE, RESULTS, page
 from benchmarks.gpu.ranks import RankError, Ranks
 from benchmarks.gpu.table import TABLE
@@ -205,6 +206,7 @@ def main(arguments: list[str] | None = None) -> None:
         "codecs": codecs(given.device, 2**26 if large else 2**14, 0.1 if large else 0.0),
         "table": table(given.device, names),
         "hosted": iter(()) if given.rows else hosted.rows(given.device, small=not large),
+        "advised names": iter(()) if given.rows else advised.rows(given.device, small=not large),
         "steps": steps(given.device),
         "low rank": low_rank(given.device),
     }

@@ -22,7 +22,7 @@ in opposite orders. The tests on the mock GPU need torch 2.14 and a C++ compiler
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -94,6 +94,7 @@ _small_steps = partial(Classifier, partial(sgd, lr=0.002), norm=False)
 _ROUNDS = {"sync_every": 2}
 _VIRTUAL_CLOCK = {"link": dopt.Link(100.0, 10.0), "link_step_seconds": 0.01}
 """For strategies that choose by the times that they see."""
+_SLOW_LINK = {"link": dopt.Link(mbit=0.01), "link_step_seconds": 0.1}
 _SITE = {"plan": plans.diloco(2, outer_momentum=0.5, codec=dopt.ErrorFeedback(dopt.Int8())), "name": "a"}
 _GLOO = {"process_group_backend": "gloo"}
 _NODES = {"node_size": 2}
@@ -107,7 +108,7 @@ STRATEGIES: dict[str, Row] = {
     "pooled": Row("pooled", _ROUNDS | {"codec": dopt.Identity(), "lr": 0.01}, module=_plain),
     "gossip": Row("gossip"),
     "fast_gossip": Row("fast_gossip"),
-    "adaptive_ddp": Row("adaptive_ddp", {"link": dopt.Link(mbit=0.01), "link_step_seconds": 0.1}, seeded=True),
+    "adaptive_ddp": Row("adaptive_ddp", _SLOW_LINK, seeded=True),
     "weighted_gossip": Row("weighted_gossip"),
     "compressed_ddp": Row("compressed_ddp"),
     "lo_fi": Row("lo_fi"),
@@ -174,6 +175,9 @@ CALLBACKS: dict[str, Row] = {
 OPTIONS: dict[str, Row] = {
     "gossip, two nodes of two": Row("gossip", {"order": "awc", "within": 2}, ranks=4, nodes=2),
     "compressed_ddp, two nodes of two": Row("compressed_ddp", {"within": 2}, ranks=4, nodes=2),
+    "adaptive_ddp, two nodes of two": replace(
+        STRATEGIES["adaptive_ddp"], options=_SLOW_LINK | {"within": 2}, ranks=4, nodes=2
+    ),
     "tracking, two nodes of two": Row("gossip", {"correction": "gradient_tracking", "within": 2}, ranks=4, nodes=2),
     "local_sgd, two nodes of two": Row("local_sgd", _ROUNDS | {"within": 2}, ranks=4, nodes=2),
     "one rank": Row("diloco", _ROUNDS, ranks=1),

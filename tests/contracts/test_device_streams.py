@@ -1,7 +1,6 @@
 """The four names on several servers of mock GPUs: no race between streams, one order of launches, and no hidden copy."""
 
 import contextlib
-import gc
 import os
 import random
 from unittest import mock
@@ -19,8 +18,7 @@ from lightning_dopt.engine.checks import ParameterChecks
 from lightning_dopt.engine.distance import sketch
 from lightning_dopt.engine.side_stream import SideStream
 from lightning_dopt.flat.slots import Lane
-from tests.support.device_tools import DEVICE, MARKS, device_ranks
-from tests.support.launch_order import deadlock
+from tests.support.device_tools import DEVICE, MARKS, device_ranks, faults
 
 pytestmark = MARKS
 STRATEGIES = {
@@ -39,24 +37,6 @@ STRATEGIES = {
 @pytest.fixture(scope="module")
 def device():
     yield from device_ranks(__name__)
-
-
-def watched(place, job, *arguments):
-    from tests.support.pretended_gpu.nccl_streams import recorded
-
-    earlier = len(torch.ops.far.races())
-    with recorded() as launches:
-        job(place, *arguments)
-    # A Trainer is freed by the garbage collector, and the next allocation finds its races. No later job must get the blame.
-    gc.collect()
-    torch.empty(1, device=DEVICE)
-    return torch.ops.far.races()[earlier:], launches
-
-
-def faults(device, size, job, *arguments):
-    """Return the races of a job, and the operations in which it could hang."""
-    races, launches = zip(*device.run(watched, size, DEVICE, job, *arguments), strict=True)
-    return {line for lines in races for line in lines}, deadlock(launches)
 
 
 # ---------------------------------------------------------------------- planted faults

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import gc
 from functools import cache
 
 import pytest
@@ -10,6 +11,7 @@ import torch
 
 from benchmarks.gpu.ranks import Ranks
 from tests.support import tools
+from tests.support.launch_order import deadlock
 from tests.support.versions import needs_torch
 
 DEVICE = "far"
@@ -42,3 +44,21 @@ def device_ranks(*modules):
 def waits():
     """In a job: how often the host has read from the device, and made a blocking copy to it."""
     return tuple(torch.ops.far.waits())
+
+
+def watched(place, job, *arguments):
+    from tests.support.pretended_gpu.nccl_streams import recorded
+
+    earlier = len(torch.ops.far.races())
+    with recorded() as launches:
+        job(place, *arguments)
+    # A Trainer is freed by the garbage collector, and the next allocation finds its races. No later job must get the blame.
+    gc.collect()
+    torch.empty(1, device=DEVICE)
+    return torch.ops.far.races()[earlier:], launches
+
+
+def faults(device, size, job, *arguments):
+    """Return the races of a job, and the operations in which it could hang."""
+    races, launches = zip(*device.run(watched, size, DEVICE, job, *arguments), strict=True)
+    return {line for lines in races for line in lines}, deadlock(launches)

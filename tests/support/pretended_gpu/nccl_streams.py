@@ -2,11 +2,15 @@
 
 Each group has a stream of its own, which first waits for the caller's. ``Work.wait`` holds back only the stream that is current
 then. So ``races()`` finds a result that another stream reads, and a message that is overwritten in flight.
+
+Within :func:`over_link`, each launch between servers occupies its group's stream for as long as that link would need. So the
+operations of a group run one after the other, and the host waits for none of them.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import weakref
 
 import torch
@@ -25,6 +29,45 @@ reduce_scatter _reduce_scatter_base reduce_scatter_single reduce_scatter_tensor_
 """Those of ``ProcessGroup`` in any version of torch. The first argument of each takes the result."""
 _streams = weakref.WeakKeyDictionary()
 _records = []
+_wires = []
+
+
+@dataclasses.dataclass
+class Wire:
+    """The link of each device to those of other servers."""
+
+    bytes_per_second: float
+    one_way: float
+    devices: int
+    latencies: int = 0
+    """How many have been paid so far."""
+    is_batch_paid: bool | None = None
+    """Within a batch of messages, whether one of them has paid the latency for all."""
+
+    def seconds(self, name, ranks, tensors):
+        """Return the duration of a message, or of a collective in a ring of the servers."""
+        servers = len({rank // self.devices for rank in ranks})
+        nbytes = tensors[-1].nbytes
+        hops = servers - 1
+        if name == "allreduce":
+            hops, nbytes = 2 * hops, nbytes / servers
+        elif name == "recv":
+            nbytes = 0
+        latencies = 0 if self.is_batch_paid else hops
+        if hops and self.is_batch_paid is not None:
+            self.is_batch_paid = True
+        self.latencies += latencies
+        return latencies * self.one_way + hops * nbytes / self.bytes_per_second
+
+
+@contextlib.contextmanager
+def over_link(bytes_per_second, one_way, devices=1):
+    """Within the block, let NCCL take time between servers of so many devices. Give the :class:`Wire`."""
+    _wires.append(Wire(bytes_per_second, one_way, devices))
+    try:
+        yield _wires[-1]
+    finally:
+        _wires.pop()
 
 
 @contextlib.contextmanager
@@ -56,6 +99,9 @@ class _Work:
         self._tensors = ()
         return result
 
+    def is_completed(self):
+        return self._end.query() if _wires else self._work.is_completed()
+
     def __getattr__(self, name):
         return getattr(self._work, name)
 
@@ -85,7 +131,8 @@ def _on_stream(name, method):
         tensors = _tensors_in(arguments)
         if all(tensor.is_cpu for tensor in tensors) or not is_nccl(group):
             return work
-        _record([_operation(name, group, arguments)])
+        operation = _operation(name, group, arguments)
+        _record([operation])
         if group not in _streams:
             _streams[group] = streams.Stream()
         stream = _streams[group]
@@ -94,6 +141,8 @@ def _on_stream(name, method):
         with streams.StreamContext(stream):
             for position, tensor in enumerate(tensors):
                 torch.ops.far.use(tensor.detach(), position < results)
+            for wire in _wires:
+                torch.ops.far.launch(wire.seconds(name, operation.ranks, tensors))
         return _Work(work, stream.record_event(), tensors)
 
     return launch
@@ -101,8 +150,12 @@ def _on_stream(name, method):
 
 def _in_one_launch(start):
     def launch(operations):
+        for wire in _wires:
+            wire.is_batch_paid = False
         with recorded() as launches:
             works = start(operations)
+        for wire in _wires:
+            wire.is_batch_paid = None
         _record([operation for each in launches for operation in each])
         return works
 
