@@ -46,6 +46,21 @@ class Mean(IntEnum):
     """The anchors. Only the end of training takes the compressed mean then."""
 
 
+def is_exact_cheap(bit_seconds: float, allowed: float) -> bool:
+    """Judge the exact mean, given the seconds of a mean with one bit for each weight, and those that a mean may take."""
+    return 32 * bit_seconds <= max(FAST, allowed)
+
+
+def is_compressed_cheap(bit_seconds: float, allowed: float, replicas: int) -> bool:
+    """Judge the mean in three bits. It has every step, so its cost may grow with the replicas."""
+    return _BITS * bit_seconds <= _copies(replicas) * allowed
+
+
+def _copies(replicas: int) -> float:
+    """Return how many times its message each replica sends for a mean."""
+    return 2 * (replicas - 1) / replicas
+
+
 class MeanChoice(Carried):
     """Judges the mean against the training since the last one. All ranks have the same times, and so the same answer.
 
@@ -81,18 +96,13 @@ class MeanChoice(Carried):
     def _has_choice(self) -> bool:
         return self._count >= SMALL and self._replicas > 1
 
-    @property
-    def _copies(self) -> float:
-        """How many times its message each replica sends for a mean."""
-        return 2 * (self._replicas - 1) / self._replicas
-
     def needs_times(self, step: int) -> bool:
         """Return whether :meth:`measure` belongs before :meth:`choose` of this step."""
         return self._has_choice and self._fitter is None and not self._is_earlier_run and step != self._last_step
 
     def expect(self, link: Link, step_seconds: float) -> None:
         """Take the times of a virtual link."""
-        self._bit_seconds = self._copies * link.transfer(self._count / 8)
+        self._bit_seconds = _copies(self._replicas) * link.transfer(self._count / 8)
         self._step_seconds = step_seconds
 
     def measure(self, step: int, device: torch.device) -> Comm[None]:
@@ -164,15 +174,14 @@ class MeanChoice(Carried):
         allowed = SHARE * steps_between * step_seconds
         if hurried:
             allowed = min(allowed, LONG)
-        if 32 * bit_seconds <= max(FAST, allowed):
+        if is_exact_cheap(bit_seconds, allowed):
             return Mean.EXACT
         if not self._has_shared_model:
             return Mean.COMPRESSED
         if self.last == Mean.SHARED:
             # The shared model has a higher loss, so a run that went back and forth would mislead early stopping.
             allowed /= 2
-        # The compressed mean has every step, so its cost may grow with the replicas.
-        return Mean.COMPRESSED if _BITS * bit_seconds <= self._copies * allowed else Mean.SHARED
+        return Mean.COMPRESSED if is_compressed_cheap(bit_seconds, allowed, self._replicas) else Mean.SHARED
 
     @override
     def state_dict(self) -> dict[str, int] | None:

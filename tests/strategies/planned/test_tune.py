@@ -190,10 +190,11 @@ def test_ranges_take_every_uncertain_number_at_its_end() -> None:
 
 
 @pytest.mark.slow
-def test_validations_and_checkpoints_cost_the_means_that_a_forecast_counts() -> None:
-    link = Link(20, 25)
+@pytest.mark.parametrize("mbit", [1000, 50, 20])
+def test_validations_and_checkpoints_cost_the_means_that_a_forecast_counts(mbit: int) -> None:
+    link = Link(mbit, 25)
     for each in choose(2, SMALL, 60, link, 0.13, pretrained=True, validate_every=18).candidates:
-        told = forecast(each.plan, 2, SMALL, 60, link, validate_every=18)
+        told = forecast(each.plan, 2, SMALL, 60, link, 0.13, validate_every=18, evaluate="auto")
         at_the_end = told.bytes[0] if each.method == "lo_fi" else 0  # its only sync
         assert each.mean_bytes + each.final_bytes == told.mean_bytes + at_the_end, each.name
     run = Workload(2, SMALL, 100, link, 0.1, validate_every=10, save_every=25)

@@ -198,9 +198,9 @@ def candidate(method: str, options: Options, run: Workload) -> Candidate:
     )
     means, last = _means(method, every, run)
     mean_size, senders = 4 * run.count, run.n
-    if method == "slow_link" and run.count >= mean_choice.LARGE:  # as evaluate="auto" does in fixed rounds
-        means, mean_size = 1, shared_model.compressed_bytes(run.count)
+    if method == "slow_link":
         senders //= int(options.get("within", 1))
+        means, mean_size = _cheap_means(run, senders)
     mean = all_reduce_bytes(mean_size, senders)
     return Candidate(
         method,
@@ -269,6 +269,18 @@ def _means(method: str, every: int, run: Workload) -> tuple[int, int]:
     if method == "diloco":  # right after a round its replicas are equal
         return run.evaluations() - run.evaluations(every), int(run.steps % every > 0)
     return run.evaluations(), 1
+
+
+def _cheap_means(run: Workload, replicas: int) -> tuple[int, int]:
+    """Count the means that ``evaluate="auto"`` sends under ``slow_link``, and the bytes of each."""
+    means = run.evaluations()
+    bit_seconds = run.link.transfer(all_reduce_bytes(run.count // 8, replicas))
+    allowed = mean_choice.SHARE * run.steps * run.step_seconds / means
+    if run.count < mean_choice.SMALL or mean_choice.is_exact_cheap(bit_seconds, allowed):
+        return means, 4 * run.count
+    if not mean_choice.is_compressed_cheap(bit_seconds, allowed, replicas):
+        means = 1
+    return means, shared_model.compressed_bytes(run.count)
 
 
 def _jitter(method: str, options: Options, run: Workload) -> float:
