@@ -13,6 +13,7 @@ AT_THE_TOP = {
     "second_machine",
     "same_loss",
     "fine_tuning",
+    "stopwatch",
     "hosted",
     "defaults",
     "gpu",

@@ -1,0 +1,56 @@
+"""``python -m benchmarks.stopwatch [JOB ...]``: time whole fits on two machines of one core, behind limited links.
+
+It needs two idle cores and what ``dopt slow`` needs. Fits that ``docs/_data/results/stopwatch.json`` holds are not repeated, so
+it continues after an interruption. ``DOPT_BENCHMARK_DATA`` names the folder of the data.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from benchmarks import tables
+from benchmarks.stopwatch import cells, forecasts
+from benchmarks.stopwatch.jobs import JOBS
+from benchmarks.support import ranks, whole_runs
+
+
+def measure(fit: cells.Fit) -> whole_runs.Result:
+    """Run a fit in processes of its own."""
+    command = [sys.executable, "-m", "benchmarks.stopwatch.fit", fit.job, fit.method.name, str(fit.method.setting)]
+    command.append(f"--seed={fit.seed}")
+    if fit.is_short:
+        command.append(f"--max-steps={cells.SHORT}")
+    if fit.link is not None:
+        command = [*ranks.behind_links(2, fit.link.mbit, fit.link.round_trip / 2), *command]
+    with tempfile.TemporaryDirectory() as folder:
+        out = Path(folder, "result.json")
+        environment = dict(os.environ, OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")
+        subprocess.run([*command, f"--json={out}"], env=environment, check=True)
+        result: whole_runs.Result = json.loads(out.read_text())
+    return result
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("jobs", nargs="*", metavar="JOB", default=list(JOBS), help=", ".join(JOBS))
+    parser.add_argument("--repeat", action="store_true", help="add two seeds to the cells on which the advice rests")
+    given = parser.parse_args()
+    for job in given.jobs:
+        # The emulated machines cannot reach a model hub, so this fills the cache.
+        JOBS[job].model()
+        for fit in (cells.repeated if given.repeat else cells.fits)(job):
+            if fit.result is None:
+                whole_runs.keep(cells.RESULTS, {fit.key: measure(fit)})
+                print(f"{fit.key}: {fit.result}", flush=True)
+        forecasts.store(job)
+    tables.write()
+
+
+if __name__ == "__main__":
+    main()

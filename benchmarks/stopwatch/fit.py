@@ -1,0 +1,167 @@
+"""One timed fit, with Lightning's default checkpoints, logger and sanity check. ``python -m benchmarks.stopwatch`` starts it."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import time
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from lightning.pytorch import Callback, LightningModule, Trainer, seed_everything
+from lightning.pytorch.strategies import DDPStrategy
+from torch import Tensor
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
+from torch.nn import functional
+from torch.utils.data import DataLoader
+
+import lightning_dopt  # noqa: F401
+from benchmarks.stopwatch.jobs import HELD_OUT, JOBS, Job
+
+ALONE = "one"
+HOOK = "hook"
+ACCUMULATED = "accumulated"
+_ONE_BUCKET = 10_000
+"""In MiB. With several buckets, the hook's chained collectives can hang over gloo."""
+
+
+class Method(NamedTuple):
+    """A row of the table.
+
+    Attributes:
+        name: A strategy, :data:`ALONE`, :data:`HOOK` or :data:`ACCUMULATED`.
+        setting: For these three: the multiple of the batches, the rank, and the batches of an optimizer step.
+    """
+
+    name: str
+    setting: int = 1
+
+    @property
+    def accumulated(self) -> int:
+        """The batches of an optimizer step."""
+        return self.setting if self.name == ACCUMULATED else 1
+
+
+class Module(LightningModule):
+    def __init__(self, job: Job, rate: float) -> None:
+        super().__init__()
+        self.rate = rate
+        self.model = job.model()
+
+    def training_step(self, samples: list[Any]) -> Tensor:
+        return functional.cross_entropy(*self.model(samples))
+
+    def validation_step(self, samples: list[Any]) -> None:
+        logits, targets = self.model(samples)
+        accuracy = 100.0 * (logits.argmax(-1) == targets).float().mean()
+        scores = {"loss": functional.cross_entropy(logits, targets), "accuracy": accuracy}
+        self.log_dict(scores, sync_dist=True, batch_size=len(samples))
+
+    def configure_optimizers(self) -> Any:
+        optimizer = torch.optim.AdamW(self.parameters(), self.rate)
+        steps = int(self.trainer.estimated_stepping_batches)
+        schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, self.rate, steps, cycle_momentum=False)
+        return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+
+class PowerSGD(Callback):
+    """Registers torch's hook, which Lightning does only on CUDA."""
+
+    def __init__(self, rank: int) -> None:
+        self.rank = rank
+
+    def on_train_start(self, trainer: Trainer, module: LightningModule) -> None:
+        state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=self.rank, start_powerSGD_iter=2)
+        wrapper: Any = trainer.strategy.model
+        wrapper.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+
+
+class Stopwatch(Callback):
+    """Counts seconds from its creation."""
+
+    def __init__(self) -> None:
+        self._began = time.monotonic()
+        self._batch_began = 0.0
+        self.start = 0.0
+        self.in_batches = 0.0
+        self.curve: list[tuple[float, float]] = []
+        """The time and the loss of each validation."""
+
+    @property
+    def now(self) -> float:
+        return time.monotonic() - self._began
+
+    def on_train_start(self, *_: Any) -> None:
+        self.start = self.now
+
+    def on_train_batch_start(self, *_: Any) -> None:
+        self._batch_began = self.now
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        self.in_batches += self.now - self._batch_began
+
+    def on_validation_end(self, trainer: Trainer, module: LightningModule) -> None:
+        if not trainer.sanity_checking:
+            self.curve.append((round(self.now, 2), round(float(trainer.callback_metrics["loss"]), 4)))
+
+
+def _strategy(method: Method) -> Any:
+    if method.name == HOOK:
+        return DDPStrategy(bucket_cap_mb=_ONE_BUCKET)
+    return {ALONE: "auto", ACCUMULATED: "ddp"}.get(method.name, method.name)
+
+
+def timed_fit(job: Job, method: Method, seed: int, folder: Path, max_steps: int = -1) -> dict[str, Any] | None:
+    """Return the times and the held-out scores on rank 0."""
+    data = job.data()
+    seed_everything(seed, verbose=False)
+    # Adam's best learning rate grows with about the square root of the batch size.
+    module = Module(job, job.rate * math.sqrt(method.accumulated))
+    training = DataLoader(data.training, job.batch_size, shuffle=True, collate_fn=list)
+    held_out = DataLoader(data.held_out[:HELD_OUT], 125, collate_fn=list)
+    is_alone = method.name == ALONE
+    trainer = Trainer(
+        accelerator="cpu",
+        strategy=_strategy(method),
+        devices=1,
+        num_nodes=1 if is_alone else 2,
+        max_epochs=job.epochs,
+        max_steps=max_steps,
+        limit_train_batches=job.batches * (method.setting if is_alone else 1),
+        accumulate_grad_batches=method.accumulated,
+        callbacks=[PowerSGD(method.setting)] if method.name == HOOK else [],
+        default_root_dir=folder,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
+    watch = Stopwatch()
+    trainer.callbacks.insert(0, watch)
+    trainer.fit(module, training, held_out)
+    if not trainer.is_global_zero:
+        return None
+    times = {"seconds": watch.now, "start": watch.start, "in batches": watch.in_batches}
+    result: dict[str, Any] = {name: round(seconds, 2) for name, seconds in times.items()}
+    if watch.curve:
+        result |= {name: round(float(trainer.callback_metrics[name]), 4) for name in ("loss", "accuracy")}
+    return result | {"curve": watch.curve}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("job", choices=JOBS)
+    parser.add_argument("method")
+    parser.add_argument("setting", type=int)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--max-steps", type=int, default=-1)
+    parser.add_argument("--json", type=Path, required=True, help="gets the result; its folder gets the checkpoints")
+    given = parser.parse_args()
+    method = Method(given.method, given.setting)
+    result = timed_fit(JOBS[given.job], method, given.seed, given.json.parent, given.max_steps)
+    if result is not None:
+        given.json.write_text(json.dumps(result))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,43 @@
+"""The planner's forecast of each whole fit, from the times of one machine."""
+
+from __future__ import annotations
+
+from benchmarks.stopwatch import cells
+from benchmarks.stopwatch.fit import ALONE, Method
+from benchmarks.stopwatch.jobs import JOBS
+from benchmarks.support import whole_runs
+from lightning_dopt import Link
+from lightning_dopt.strategies.planned.planner import choose
+from lightning_dopt.strategies.planned.planner.run import COPY_SPEEDS
+
+
+def key(job: str, link: cells.Link) -> str:
+    """Return the name of a forecast among the results."""
+    return f"{job}, forecast, {link.mbit}/{link.round_trip}"
+
+
+def store(name: str) -> None:
+    """Store the planner's choice and the seconds of each of its candidates, for all links."""
+    job = JOBS[name]
+    alone = cells.Fit(name, Method(ALONE)).result
+    assert alone is not None
+    # The planner leaves out what all methods share: the start, the computing of validations and the writing of files.
+    shared = alone["seconds"] - alone["in batches"]
+    shapes = {weight: tensor.shape for weight, tensor in job.model().named_parameters()}
+    for link in cells.LINKS:
+        choice = choose(
+            2,
+            shapes,
+            job.steps,
+            Link(mbit=link.mbit, ms=link.round_trip / 2),
+            alone["in batches"] / job.steps,
+            pretrained=job.is_pretrained,
+            validate_every=job.batches,
+            save_every=job.batches,
+            copy_speed=COPY_SPEEDS["cpu"],
+        )
+        seconds = {each.method: round(each.total_seconds + shared, 1) for each in choice.candidates}
+        # The planner lists adaptive_ddp only where it would leave the eight bits of compressed_ddp.
+        seconds.setdefault("adaptive_ddp", seconds["compressed_ddp"])
+        found = {method: seconds[method] for method in ("ddp", "adaptive_ddp", "slow_link")}
+        whole_runs.keep(cells.RESULTS, {key(name, link): {"choice": choice.best.method, **found}})

@@ -1,0 +1,83 @@
+"""The three jobs. A model maps a list of samples to logits and targets."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from benchmarks.fine_tuning import models
+from benchmarks.fine_tuning.jobs import MINILM
+from benchmarks.second_machine.jobs import cifar
+
+HELD_OUT = 500
+"""The most samples of a validation."""
+
+
+@dataclass(frozen=True)
+class Job:
+    """A model and its data. AdamW trains it, with a learning rate that rises and falls in one cycle.
+
+    Attributes:
+        title: Name in tables.
+        model: Creates the model.
+        data: Returns the samples.
+        rate: The peak learning rate.
+        batch_size: Samples per machine and batch.
+        batches: Batches per machine and epoch.
+        epochs: Each ends with a validation and a checkpoint.
+        is_pretrained: Whether the weights come from a model hub.
+    """
+
+    title: str
+    model: Callable[[], nn.Module]
+    data: Callable[[], models.Data]
+    rate: float
+    batch_size: int = 32
+    batches: int = 40
+    epochs: int = 3
+    is_pretrained: bool = True
+
+    @property
+    def steps(self) -> int:
+        """The batches of a machine in the whole fit."""
+        return self.epochs * self.batches
+
+
+class WholeResNet(nn.Module):
+    """ResNet-18 with a new classifier. It sees images at 48 pixels."""
+
+    def __init__(self) -> None:
+        import timm
+
+        super().__init__()
+        self.model = timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=10)
+
+    def forward(self, samples: list[tuple[Tensor, Tensor]]) -> models.Prediction:
+        pixels, labels = map(torch.stack, zip(*samples, strict=True))
+        return self.model(functional.interpolate(pixels, size=48, mode="bilinear")), labels
+
+
+@functools.cache
+def _images() -> models.Data:
+    parts: list[list[Any]] = [list(zip(*part, strict=True)) for part in cifar()]
+    return models.Data(*parts)
+
+
+JOBS = {
+    "resnet": Job("ResNet-18 on CIFAR-10", WholeResNet, _images, 1e-3),
+    "minilm": Job(
+        "MiniLM-L6 on TREC",
+        functools.partial(models.WholeClassifier, "trec", MINILM),
+        functools.partial(models.questions, "trec", MINILM),
+        5e-5,
+    ),
+    "llama": Job(
+        "a new Llama on Shakespeare", functools.partial(models.llama, 384), models.letters, 1e-3, is_pretrained=False
+    ),
+}
