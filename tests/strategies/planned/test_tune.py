@@ -34,7 +34,7 @@ LARGE = square_layers(125_000_000, 2048)
         (4, SMALL, Link(1, 5), 0.13, 6000, "slow_link", (16, 4, 1)),
         (4, SMALL, Link(1000, 1), 0.13, 6000, "slow_link", (8, 2, 4)),
         (4, SMALL, Link(10_000, 0.1), 0.13, 6000, "ddp", ()),
-        (4, SMALL, Link(20, 25), 0.13, 20, "drive", ()),  # too few rounds for local steps
+        (4, SMALL, Link(20, 25), 0.13, 20, "adaptive_ddp", ()),  # too few rounds for local steps
         (8, LARGE, Link(100, 40), 1.0, 50_000, "slow_link", (16, 4, 4)),
         (8, LARGE, Link(400_000, 0.01), 0.25, 50_000, "ddp", ()),
         (8, LARGE, Link(200_000, 0.01), 0.3, 50_000, "ddp", ()),  # the backward pass hides its 35 ms
@@ -73,8 +73,9 @@ def test_a_faster_link_is_never_worse() -> None:
 
 
 @pytest.mark.slow
-def test_costs_are_those_of_the_forecast() -> None:
+def test_costs_are_those_of_the_forecast(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of all candidates, in the long run: the difference of two forecasts. These know neither encoding nor the backward pass."""
+    monkeypatch.setattr(cost, "buckets", lambda lane, _: [lane])
     link = Link(20, 25)
     for candidate in choose(4, SMALL, 200, link, 0.13, backward_seconds=0.0, copy_speed=1e30).candidates:
         gradients = "sync_every" not in candidate.options
@@ -84,6 +85,16 @@ def test_costs_are_those_of_the_forecast() -> None:
         assert (long.seconds - short.seconds) / (2 * period) == pytest.approx(candidate.seconds_per_step, rel=0.01)
         assert (long.bytes[0] - short.bytes[0]) / (2 * period) == pytest.approx(candidate.bytes_per_step, rel=0.01)
         assert candidate.memory == pytest.approx(16 * 1_030_000 + sum(short.memory.values()), rel=0.05)
+
+
+@pytest.mark.slow
+def test_each_launch_of_the_real_buckets_pays_the_latency() -> None:
+    """With endless bandwidth, the ten buckets of DDP leave one by one, and quantized ones together."""
+    model = {f"layer{k}": (2500, 2500) for k in range(10)}
+    link = Link(ms=25)
+    found = by_name(choose(2, model, 1000, link, 1.0, backward_seconds=0.0, copy_speed=1e30))
+    assert found["ddp"].seconds_per_step == pytest.approx(forecast(found["ddp"].plan, 2, model, 1, link, 1.0).seconds)
+    assert found["compressed_ddp()"].seconds_per_step == pytest.approx(1.0 + link.latency)
 
 
 def by_name(choice: Choice) -> dict[str, Candidate]:
