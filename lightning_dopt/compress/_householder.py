@@ -25,7 +25,7 @@ def orthonormal_each(batches: Sequence[Tensor]) -> list[Tensor]:
     fits = sum(counts) * rows * columns <= at_once(batches[0].device)
     pays = sum(counts) > _MATRICES_PER_COLUMN * columns
     if not (fits and pays and all(batch.shape[2] == columns for batch in batches)):
-        return [_with_signs(*torch.linalg.qr(batch)) for batch in batches]
+        return _one_by_one(batches)
     # Rows of zeros change no reflection. In float64, no square of a float32 overflows or vanishes.
     padded = batches[0].new_zeros(sum(counts), rows, columns, dtype=torch.float64)
     for part, batch in zip(torch.split(padded, counts), batches, strict=True):
@@ -34,9 +34,16 @@ def orthonormal_each(batches: Sequence[Tensor]) -> list[Tensor]:
     return [part[:, : batch.shape[1]] for part, batch in zip(torch.split(q, counts), batches, strict=True)]
 
 
-def _with_signs(q: Tensor, r: Tensor) -> Tensor:
-    """Negate the columns of ``q`` for which the diagonal of ``r`` is negative."""
-    return torch.where(r.diagonal(dim1=1, dim2=2)[:, None] < 0, -q, q)
+def _one_by_one(batches: Sequence[Tensor]) -> list[Tensor]:
+    """Return ``Q`` by torch's decomposition. Batches with equal columns get their signs together, which saves launches."""
+    found = [torch.linalg.qr(batch) for batch in batches]
+    for columns in {q.shape[2] for q, _ in found}:
+        alike = [(q, r) for q, r in found if q.shape[2] == columns]
+        diagonals = torch.cat([r.diagonal(dim1=1, dim2=2) for _, r in alike])
+        signs = torch.ones_like(diagonals).copysign_(diagonals)
+        for (q, _), own in zip(alike, torch.split(signs, [len(q) for q, _ in alike]), strict=True):
+            q.mul_(own[:, None])
+    return [q for q, _ in found]
 
 
 def _reflected(matrices: Tensor) -> Tensor:
@@ -50,12 +57,12 @@ def _reflected(matrices: Tensor) -> Tensor:
         normal /= _length(normal).clamp_(min=torch.finfo(normal.dtype).tiny)
         if k + 1 < columns:
             _reflect(matrices[:, k:, k + 1 :], normal)
-    q = torch.zeros_like(matrices)
-    q.diagonal(dim1=1, dim2=2).fill_(1.0)
+    # A reflection takes its column to the side opposite to the first element of its normal.
+    identity = torch.eye(*matrices.shape[1:], dtype=matrices.dtype, device=matrices.device)
+    q = identity.copysign(-matrices.diagonal(dim1=1, dim2=2)[:, None])
     for k in reversed(range(columns)):
         _reflect(q[:, k:], matrices[:, k:, k : k + 1])
-    # A reflection takes its column to the side opposite to the first element of its normal.
-    return _with_signs(q, -matrices[:, :columns])
+    return q
 
 
 def _length(vectors: Tensor) -> Tensor:

@@ -64,7 +64,8 @@ def silence_bucket(flat: Tensor) -> Tensor:
     total = flat.sum(dtype=torch.promote_types(flat.dtype, torch.float32))
     if total.is_cpu and math.isfinite(float(total)):
         return FINITE
-    bad = total.isfinite().logical_not_()
+    # Only zero times a finite number is a number. This takes fewer launches than isfinite.
+    bad = total.mul_(0).isnan()
     flat.masked_fill_(bad, 0.0)
     return bad
 
