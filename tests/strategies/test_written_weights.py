@@ -196,6 +196,35 @@ def test_a_run_that_was_saved_before_ranks_agreed_on_the_write_keeps_it(ranks, t
         assert float((weights - 0.25).abs().max()) < 1e-6
 
 
+class HasTeacher(Regressor):
+    def __init__(self):
+        super().__init__(optimizer=adam)
+        self.teacher = nn.Parameter(torch.zeros(3), requires_grad=False)
+        self.register_buffer("batches", torch.zeros(1))
+
+    def on_train_batch_start(self, *_):
+        self.teacher.add_(1.0)
+        self.batches.add_(1.0)
+
+
+def whole_and_resumed(world, name, folder):
+    saves = ModelCheckpoint(folder, "{step}", every_n_train_steps=10, save_top_k=-1)
+    make = {"rebase": STRATEGIES["rebase"], "compressed_ddp": lambda: "compressed_ddp"}[name]
+    os.environ["LOCAL_RANK"] = str(world.rank)
+    runs = []
+    for callbacks, path in (([saves], None), ([], folder / "step=10.ckpt")):
+        module = HasTeacher()
+        made = trainer(make(), world.size, max_steps=19, limit_train_batches=10, callbacks=callbacks)
+        made.fit(module, regression(512), ckpt_path=path)
+        runs.append(flat(module))
+    return runs[0].equal(runs[1])
+
+
+@pytest.mark.parametrize("name", ["rebase", "compressed_ddp"])
+def test_a_hook_that_updates_untrained_tensors_costs_a_resumed_run_no_state(name, ranks, tmp_path):
+    assert ranks(whole_and_resumed, 2, name, tmp_path) == [True, True]
+
+
 class Clamps(Regressor):
     def on_train_batch_end(self, *_):
         for parameter in self.parameters():
