@@ -36,13 +36,14 @@ def main() -> None:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     warnings.simplefilter("ignore")
-    for seed, name, (method, plan) in itertools.product(SEEDS, FIVE, PLANS.items()):
-        if name in chosen:
-            _measure(f"{name}, {method}, {seed}", partial(runs.simulated, FIVE[name], plan, seed))
+    # These fork, which torch refuses once this process has run a backward pass.
     for name, strategy in itertools.product(FURTHER, STRATEGIES):
         if name in chosen:
             FURTHER[name].data()
             _measure(f"{name}, {strategy}, 1", partial(apart, runs.fitted, FURTHER[name], strategy, 1))
+    for seed, name, (method, plan) in itertools.product(SEEDS, FIVE, PLANS.items()):
+        if name in chosen:
+            _measure(f"{name}, {method}, {seed}", partial(runs.simulated, FIVE[name], plan, seed))
     tables.write()
 
 
