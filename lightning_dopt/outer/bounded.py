@@ -54,10 +54,7 @@ Peaks = dict[str, Tensor]
 FAR = 0.04
 """The distance of single weights from which the whole change of their matrix is orthogonalized."""
 KEPT = 1.2
-"""The multiple of a change that is not orthogonalized before that. With 1, fine-tunes of classifiers end a little behind DDP.
-
-It rises from 1 during the ramp, since longer leading directions in the first rounds set a model with random weights back.
-"""
+"""The multiple of a change that is not orthogonalized before that. With 1, fine-tunes of classifiers end a little behind DDP."""
 FOR_AVERAGING = math.sqrt(2)
 """The gain that gives the mean of two replicas of Adam the length of DDP's step. The momentum adds that for more replicas."""
 
@@ -179,8 +176,7 @@ class BoundedNesterov(Nesterov):
                     continue
                 gains = self._bounded(gain, stack, role, room)
                 if names[0] in orthogonalized:
-                    of_stack = _shares(stack, gains, rounds, progress).clamp_(max=most_share)
-                    shares.update(zip(names, of_stack.unbind(), strict=True))
+                    shares.update(zip(names, _shares(stack, gains, rounds, most_share).unbind(), strict=True))
                 stack.mul_(gains * scale)
         _orthogonalize(changes, orthogonalized, sender, shares)
 
@@ -215,8 +211,7 @@ class BoundedNesterov(Nesterov):
         if role == "table" or self.own_gain is None or changes.numel() == 0:
             return
         orthogonalizes = _is_free_matrix(names[0], changes[0], sender)
-        progress = self._progress(step // self.round_steps)
-        most_share = _between(self.first_share, 1.0, progress)
+        most_share = _between(self.first_share, 1.0, self._progress(step // self.round_steps))
         if orthogonalizes and not sender.suits_fine_tunes:
             make_each_isotropic(changes, most_share, project=role == "head")
         is_plain_adapter = self._is_plain_adapter(names[0], sender)
@@ -234,8 +229,7 @@ class BoundedNesterov(Nesterov):
         if orthogonalizes and sender.suits_fine_tunes:
             # A round has at least two own steps.
             taken = step / max(self.round_steps, period / 2)
-            shares = _shares(changes, gains, taken, progress).clamp_(max=most_share)
-            make_each_isotropic(changes, shares, project=role == "head")
+            make_each_isotropic(changes, _shares(changes, gains, taken, most_share), project=role == "head")
         changes.view(len(names), -1).mul_(gains[:, None])
 
     def _first_gain(self, name: str, sender: Sender) -> float:
@@ -359,17 +353,17 @@ def _is_free_matrix(name: str, change: Tensor, sender: Sender) -> bool:
     return change.dim() > 1 and change.numel() > 0 and name not in sender.masked and sender.role(name) != "table"
 
 
-def _shares(changes: Tensor, gains: Tensor | float, rounds: float, progress: float) -> Tensor:
+def _shares(changes: Tensor, gains: Tensor | float, rounds: float, most: float) -> Tensor:
     """Return the share to orthogonalize for each matrix of a stack. They stay on its device, so that the host does not wait.
 
     The distance is that of all rounds at the present pace, which needs no state. The mean over the rows ignores the few large
     elements that rounding to 16 bits leaves.
     """
     pace = torch.linalg.vector_norm(changes.flatten(2), math.inf, dim=2).mean(1)
-    of_gain = 1.0 - _between(1.0, KEPT, progress) / gains
+    of_gain = 1.0 - KEPT / gains
     if isinstance(of_gain, Tensor):
         of_gain = of_gain.view(-1)
-    shares: Tensor = pace.mul_(rounds / FAR).clamp_(min=of_gain)
+    shares: Tensor = pace.mul_(rounds / FAR).clamp_(min=of_gain).clamp_(max=most)
     return shares
 
 

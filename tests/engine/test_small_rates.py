@@ -53,14 +53,14 @@ def test_nor_where_the_bound_lowers_the_gain_of_a_wide_matrix():
     change = lopsided(8, 16384, 1e-3)
     found = shaped({"w": change}, Sender("adam"), 1)["w"]
     assert found.norm() < 1.6 * change.norm()
-    assert gains(change, found).min() > 1.0 + 0.2 / 16
+    assert gains(change, found).min() > 1.199
 
 
 @pytest.mark.parametrize("step", [8, 200])
 def test_nor_in_own_steps(step):
     change = lopsided(16, 24, 1e-4)
     BoundedNesterov().own_step("w", found := change.clone(), Sender("adam"), step, 32, {})
-    assert 1.0 + 0.2 * min(1, step / 128) < gains(change, found).min() < 2.0 < gains(change, found).max()
+    assert 1.2 < gains(change, found).min() < 2.0 < gains(change, found).max()
 
 
 def test_weights_that_move_far_are_orthogonalized_in_full():
