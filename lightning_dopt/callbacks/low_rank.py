@@ -156,7 +156,8 @@ class LowRank(Callback):
                 f"LowRank(merge=True): no rank of a {type(trainer.strategy).__name__} has whole matrices; remove it, and let "
                 "`dopt export` merge a checkpoint"
             )
-        install = partial(wrap_once, pl_module, "configure_model", partial(self._configure_model, trainer, stage))
+        configure_model = partial(self._configure_model, trainer, pl_module, stage)
+        install = partial(wrap_once, pl_module, "configure_model", configure_model)
         callbacks = trainer.callbacks  # type: ignore[attr-defined]
         if averages := list(filter(low_rank_checks.is_average, callbacks[callbacks.index(self) :])):
             # Their setup would take our hook for the user's, and warn that it may shard the model.
@@ -168,9 +169,10 @@ class LowRank(Callback):
             strategy = trainer.strategy
             patch(strategy, setup_optimizers=partial(self._setup_optimizers, strategy.setup_optimizers))
 
-    def _configure_model(self, trainer: Trainer, stage: str, configure: Callable[[], None]) -> None:
+    def _configure_model(
+        self, trainer: Trainer, module: LightningModule, stage: str, configure: Callable[[], None]
+    ) -> None:
         configure()
-        module = trainer.lightning_module
         before = report.layouts(module)
         self._convert(trainer, module, stage)
         if stage == "fit" and report.layouts(module) != before:

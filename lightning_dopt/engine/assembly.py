@@ -300,9 +300,8 @@ class EngineAssembly(EngineState):
         is_needed = plan.outer_step or plan.nonfinite(self.world.size) == "raise" or any(map(self._may_forget, plan))
         self.sees_updates = is_needed and bool(optimizers) and all(map(has_hooks, optimizers))
         if self.sees_updates:
-            hook = torch.compiler.disable(self._before_update)  # type: ignore[no-untyped-call]
             for optimizer in optimizers:
-                self._hooks.enter_context(before_update(optimizer, hook))
+                self._hooks.enter_context(before_update(optimizer, self._before_update))
 
     def _before_update(self, optimizer: Optimizer) -> None:
         self.half.guard.before_update(optimizer)

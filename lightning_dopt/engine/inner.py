@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -124,8 +125,18 @@ class InnerOptimizers:
 
 
 def before_update(optimizer: Optimizer, function: Callable[[Optimizer], None]) -> RemovableHandle:
-    """Call a function when ``step`` begins or, if it has a closure that computes the gradients, after that."""
+    """Call a function when ``step`` begins or, if it has a closure that computes the gradients, after that.
 
+    A compiled optimizer does not trace it.
+    """
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def closure_and_function(closure: Callable[[], Any], optimizer: Optimizer) -> Any:
+        loss = closure()
+        function(optimizer)
+        return loss
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def hook(
         optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
@@ -133,15 +144,10 @@ def before_update(optimizer: Optimizer, function: Callable[[Optimizer], None]) -
         if closure is None:
             function(optimizer)
             return None
-
-        def closure_and_function() -> Any:
-            loss = closure()
-            function(optimizer)
-            return loss
-
+        extended = partial(closure_and_function, closure, optimizer)
         if len(args) > 1:
-            return (args[0], closure_and_function, *args[2:]), kwargs
-        return args, kwargs | {"closure": closure_and_function}
+            return (args[0], extended, *args[2:]), kwargs
+        return args, kwargs | {"closure": extended}
 
     return optimizer.register_step_pre_hook(hook)
 

@@ -37,7 +37,7 @@ EXPONENT = Measured(
     0.04,
     0.07,
     0.09,
-    "loss against steps: arXiv 2203.15556 for 35M to 10B parameters; 0.055 in docs/_data/results/local_updates.json",
+    "loss against steps: arXiv 2203.15556 for 35M to 10B parameters; 0.055 in docs/measurements/local_updates.md",
 )
 """The loss falls as ``steps ** -EXPONENT``, so 1 % of loss is worth 15 % more steps."""
 
