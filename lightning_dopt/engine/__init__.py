@@ -17,7 +17,7 @@ Modules, by their job:
 * **A round** is scheduled by ``due``, and runs through ``rounds``, ``sync_runner`` and ``lane_runner``. ``buffer_sync`` and
   ``buffer_copies`` add the module's buffers, and ``packed`` sends chosen elements only.
 * **Gradients** run through ``gradient_half`` and ``gradient_runner``. ``bucket_order``, ``unreached`` and ``hops`` decide when
-  a bucket moves, and ``alarm`` spares the flags.
+  a bucket moves, ``convoy`` joins small ones, and ``alarm`` spares the flags.
 * **A message** passes ``channel``, ``exchange``, ``encoder``, ``transfers``, ``received`` and ``weighted``, and is a ``flight``
   meanwhile, perhaps on a ``side_stream``. ``phased``, ``by_neighbor``, ``rounded`` and ``sites`` are other kinds of channels.
 * **Outer steps** move an anchor in ``outer_step``, and a replica in ``own_steps`` and ``replica_step``. ``traits`` has the facts
