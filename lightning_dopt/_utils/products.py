@@ -71,7 +71,7 @@ def _has_thin_factors(left: Tensor, right: Tensor) -> bool:
 
 
 def _side_by_side(left: Tensor, right: Tensor) -> tuple[Tensor, Tensor]:
-    """Return operands whose product is the sum of the three of :func:`_in_parts`, so that it is written only once."""
+    """Join the operands of the three products of :func:`_in_parts`, so that their sum is written only once."""
     left_high = _leading_bits(left)
     right_high = _leading_bits(right)
     lefts = torch.cat([left - left_high, left_high, left_high], -1)

@@ -261,7 +261,7 @@ def _rounded_rounds(
     """PowerSGD with rounded sums, on the residuals of error feedback.
 
     Rounding ``P`` only turns the subspace. What it takes from ``Q`` and from whole tensors stays in the residuals. Factors travel
-    column by column, since their columns differ in size. The products that find them may use TF32, whose errors stay there too.
+    column by column, since their columns differ in size. The products that find them may use TF32. Its errors stay there too.
     """
     if groups:
         for group, q in zip(groups, orthonormal_each([group.q for group in groups]), strict=True):

@@ -20,7 +20,7 @@ FEW = 4
 _TILE = 2**20
 """Elements of scratch at a time, unless one Gram matrix has more."""
 _HALF_TILE = 2**24
-"""The same for the Gram matrices in float16, whose iterations take 250 launches for any number of them."""
+"""The same for the Gram matrices in float16. Their iterations take 250 launches for any number of them."""
 _LARGE = 1024
 """Shorter side from which products on an accelerator take longer than their launches."""
 _HALF_NORM = 128.0
