@@ -17,8 +17,8 @@ SETTINGS = {ACCUMULATED: (8, 4, 2), HOOK: (2, 8, 32)}
 """The settings of the baselines, from the fewest bytes to the most."""
 AS_GOOD = 1.03
 """A loss is as good as DDP's up to this multiple of it."""
-SHORT = 20
-"""The steps from which the time of plain DDP on a slow link is extended."""
+SHORT = 5
+"""The optimizer steps from which the time of DDP without a hook is extended on a slow link, where each takes seconds."""
 
 
 class Link(NamedTuple):
@@ -54,7 +54,7 @@ class Fit(NamedTuple):
     @property
     def is_short(self) -> bool:
         """Whether it ends after :data:`SHORT` steps."""
-        return self.method == DDP and self.link != FAST
+        return self.method.name in (DDP.name, ACCUMULATED) and self.link != FAST
 
     @property
     def result(self) -> whole_runs.Result | None:
@@ -77,18 +77,19 @@ def cell(job: str, method: Method, link: Link | None) -> Cell | None:
     if not results:
         return None
     if first.is_short:
-        return _extended(job, results[0])
+        return _extended(job, method, results[0])
     seconds = median(result["seconds"] for result in results)
     scores = [fmean(result[score] for result in results) for score in ("loss", "accuracy")]
     return Cell(seconds, scores[0], scores[1], len(results))
 
 
-def _extended(job: str, short: whole_runs.Result) -> Cell:
-    """Return plain DDP's whole fit on the fastest link, with the start and the time of a step that a short fit has had."""
-    whole = Fit(job, DDP, FAST).result
+def _extended(job: str, method: Method, short: whole_runs.Result) -> Cell:
+    """Return the whole fit on the fastest link, with the start and the time of a step that a short fit has had."""
+    whole = Fit(job, method, FAST).result
     assert whole is not None
     between_batches = whole["seconds"] - whole["start"] - whole["in batches"]
-    seconds = short["start"] + short["in batches"] * JOBS[job].steps / SHORT + between_batches
+    steps = JOBS[job].steps / method.accumulated
+    seconds = short["start"] + short["in batches"] * steps / SHORT + between_batches
     return Cell(seconds, whole["loss"], whole["accuracy"])
 
 
@@ -116,9 +117,11 @@ def fits(job: str) -> Iterator[Fit]:
     yield Fit(job, Method(ALONE))
     yield Fit(job, Method(ALONE, 2))
     yield Fit(job, DDP, FAST)
+    for name in ADVISED[:2]:
+        yield from (Fit(job, Method(name), link) for link in LINKS)
     for name in SETTINGS:
         yield from (Fit(job, method, FAST) for method in search(job, name))
-    for method in (*map(Method, ADVISED), best(job, HOOK), best(job, ACCUMULATED), DDP):
+    for method in (best(job, HOOK), best(job, ACCUMULATED), DDP, Method(ADVISED[2])):
         yield from (Fit(job, method, link) for link in LINKS)
 
 

@@ -76,6 +76,8 @@ JOBS = {
         functools.partial(models.WholeClassifier, "trec", MINILM),
         functools.partial(models.questions, "trec", MINILM),
         5e-5,
+        batch_size=16,
+        batches=32,
     ),
     "llama": Job(
         "a new Llama on Shakespeare", functools.partial(models.llama, 384), models.letters, 1e-3, is_pretrained=False

@@ -130,8 +130,8 @@ def _name(operation: Any) -> str:
     return str(getattr(operation, "name", operation)).lower()
 
 
-class SumInTwoHops:
-    """An all-reduce with the bytes of a ring: each rank sums one chunk, and sends that sum to all.
+class DirectSum:
+    """An all-reduce with the bytes of a ring: each rank sums one chunk, and sends that sum to all. Two ranks just swap.
 
     The second hop begins in :meth:`wait`, so all ranks must wait at the same point.
 
@@ -144,7 +144,8 @@ class SumInTwoHops:
     def __init__(self, tensor: Tensor, tags: tuple[int, int], group: dist.ProcessGroup) -> None:
         self._group = group
         self._second_tag = tags[1]
-        self._chunks = tensor.view(-1).tensor_split(group.size())
+        vector = tensor.view(-1)
+        self._chunks = vector.tensor_split(group.size()) if group.size() > 2 else (vector, vector)
         self._own = self._chunks[group.rank()]
         self._parts = [self._own.clone() for _ in self._chunks]
         self._works = swap(self._chunks, self._parts, tags[0], group)
@@ -154,5 +155,6 @@ class SumInTwoHops:
         for work in self._works:
             work.wait()
         self._own.copy_(reduce(Tensor.add_, self._parts))
-        for work in swap([self._own] * len(self._chunks), self._chunks, self._second_tag, self._group):
-            work.wait()
+        if len(self._chunks) > 2:
+            for work in swap([self._own] * len(self._chunks), self._chunks, self._second_tag, self._group):
+                work.wait()

@@ -36,7 +36,7 @@ _LARGE = 2**20
 _TINY = 2**14
 """Bytes of a message that cost less than a round trip, even with a copy for each rank of a machine."""
 _AWAITED_AT_ONCE = ("consensus", "buffers")
-"""The labels of sums that no computing hides. Up to :data:`_LARGE` bytes for each rank, they take two hops instead of a ring."""
+"""The labels of sums that no computing hides. Up to :data:`_LARGE` bytes for each rank, they take at most two hops instead of a ring."""
 _BEHIND_ROUNDS = ("stop", "fit_link", "control variates")
 """The labels of flags that must arrive as soon as the message of their round, also in a large world."""
 
@@ -308,14 +308,14 @@ class ProcessGroupWorld(PointToPoint):
         if self._partial:
             fold = torch.Tensor.add_ if op == dist.ReduceOp.SUM else _maximum_
             return PartialReduce(self, tensor, fold, self._unclaimed)
-        if op == dist.ReduceOp.SUM and label in _AWAITED_AT_ONCE and self._suits_two_hops(tensor):
-            return direct.SumInTwoHops(tensor, (self.next_tag(), self.next_tag()), self.group)
+        if op == dist.ReduceOp.SUM and label in _AWAITED_AT_ONCE and self._suits_direct_sum(tensor):
+            return direct.DirectSum(tensor, (self.next_tag(), self.next_tag()), self.group)
         return dist.all_reduce(tensor, op=op, group=self.group, async_op=True)
 
-    def _suits_two_hops(self, tensor: Tensor) -> bool:
+    def _suits_direct_sum(self, tensor: Tensor) -> bool:
         # Each rank of a machine would send its own copy over the link.
         is_small = tensor.nbytes <= (_LARGE * self.size if self.per_machine == 1 else _TINY)
-        return self.size > 2 and is_small and tensor.is_contiguous() and self._sends_directly(direct.MOST_RANKS)
+        return is_small and tensor.is_contiguous() and self._sends_directly(direct.MOST_RANKS)
 
     def _start_gather(self, out: Tensor, payload: Tensor) -> Any:
         if self._partial:

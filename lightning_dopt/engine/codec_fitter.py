@@ -19,9 +19,14 @@ from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.shared_times import SharedTimes
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import lanes_of
+from lightning_dopt.sync.ladder import LOST
 
 _EVERY = 4
 """Steps of a measurement. The messages of the second are timed, times leave after the third, and are read after the fourth."""
+_HURRIED = 2
+"""Steps of the first measurement if all ranks have waited long in the first step. Its times are then read at once."""
+_BACKWARD = 0.25
+"""The share of a step that is taken to be its backward pass. It is small, since a step also waits."""
 _SETTLED = 3
 """Measurements on one rung, after which the choice counts as settled."""
 
@@ -38,14 +43,15 @@ class CodecFitter(SharedTimes):
     key = "codec_fitter"
 
     def __init__(self, builder: Builder, masked: Collection[str]) -> None:
-        self.runners = [group[-1].runner for group in builder.gradients if group]
+        self._gradients = [group[-1] for group in builder.gradients if group]
+        self.runners = [gradients.runner for gradients in self._gradients]
         super().__init__(builder, {runner.label for runner in self.runners})
         self._travel.has_begun = self._report_travel.has_begun = self._clock.reached
         self.masked = masked
         lanes = [lane.lane for runner in self.runners for lane in runner.lanes]
         self.ladder = CodecLadder((field.shape for lane in lanes for field in lane.fields), len(lanes))
         self._steps = 0
-        self._has_pinged = False
+        self._has_pinged = self._is_link_slow = False
         self._virtual_mark = 0.0 if self.world.link is None else self._busy_seconds()
         self._set_rung()
 
@@ -65,19 +71,25 @@ class CodecFitter(SharedTimes):
         self._clock.lap()
         if not self._has_pinged and self.world.link is None:
             # The round trip must be known before the first travel is judged.
-            self._share([0.0])
+            entries = self.world.ledger.entries
+            self._share([-sum(entries[runner.label].stall_s for runner in self.runners if runner.label in entries)])
             yield from self.wait_pending()
+            self._is_link_slow = isinstance(self._report, list) and -self._report[0] > LOST
             self._report = None
             self._has_pinged = True
             self._clock.forget()
+        is_hurried = self._is_link_slow and self._steps == _HURRIED
+        if is_hurried:
+            self._steps = _EVERY
+            self._clock.wait()
         place = self._steps % _EVERY
         self.world.travel = self._travel if place == 1 and self.world.link is None else None
-        if place == _EVERY - 1:
+        if place == _EVERY - 1 or is_hurried:
             times = self._own_times()
             # A rank's travel includes its wait for later ranks, so the shortest is the link's.
-            self._share([times.step, -times.travel, float(bool(self.masked))])
+            self._share([times.step, -times.travel, float(bool(self.masked)), -self._round_trip])
             yield from self._copy_ahead()
-        elif place == 0:
+        if place == 0:
             yield from self.wait_pending()
             in_shares = self._lanes_in_shares()
             self._choose_rung()
@@ -97,7 +109,12 @@ class CodecFitter(SharedTimes):
         shared, self._report = self._report, None
         if not isinstance(shared, list):
             return
-        step, negated_travel, is_masked = shared
+        step, negated_travel, is_masked = shared[:3]
+        # Earlier releases stored no round trip. Over NCCL, the convoy hides it.
+        if len(shared) > 3 and step > 0.0 and self.world.link is None and not self.world.sends_in_turn:
+            for gradients in self._gradients:
+                numel = sum(copy.lane.numel for copy in gradients.copies)
+                gradients.lag = numel * -shared[3] / (_BACKWARD * step)
         ladder = self.ladder
         rung = ladder.rung
         if is_masked:

@@ -6,6 +6,7 @@ That needs the Trainer's automatic optimization. It also holds for the mean with
 * any model: From the second step on, buckets leave in the order in which the first backward pass completed them.
 * two phases, or PowerSGD's two sums: The second begins once further buckets of half the size have left. Sizes decide this,
   since NCCL needs one order of launches on all ranks. If the first has not ended by then, the backward pass waits for it.
+  Over gloo, ``adaptive_ddp`` also lets a round trip pass.
 * unused parameters: They are found in the graph of the loss, and hold no bucket back. A custom autograd function, a reentrant
   checkpoint or your own ``backward`` may hide parameters. Buckets with unused ones then leave last.
 * ``16-mixed``: An overflow may show after some buckets have left, so each rank keeps a second copy of its error memory to
@@ -85,6 +86,8 @@ class GradientRunner:
         self._order = BucketOrder([copy.lane for copy in copies], parameters)
         self.convoy = Convoy(copies[0].lane.live.device)
         self._hops = hops.Hops(self.convoy)
+        self.lag = 0.0
+        """See :class:`~.hops.Hops`. Only ``adaptive_ddp`` measures it."""
         self.scale: float | None = None
         """The loss scale of a watched step. Messages and memories are free of it, since it changes between steps."""
         self._has_lacked_gradients = False
@@ -167,7 +170,7 @@ class GradientRunner:
         self._sent = 0
         self._only_counts = False
         self._order.begin_pass()
-        self._hops = hops.Hops(self.convoy)
+        self._hops = hops.Hops(self.convoy, self.lag)
         self.nonfinite = FINITE
 
     def expect_only(self, loss: Tensor | None) -> None:

@@ -31,18 +31,23 @@ class _Travelling:
         else:
             self.launched = self.lane.lane.numel
 
-    @property
-    def is_due(self) -> bool:
-        """Whether the hop has had its time. It takes longer only if the link is slower than backward, and is busy meanwhile."""
+    def is_due(self, lag: float) -> bool:
+        """Return whether the hop has had its time. If it takes longer, the link is slower than backward, and busy meanwhile."""
         is_inside = self.lane.channel.begins_inside and self.lane.flights[-1].is_on_first_hop
-        return is_inside or (self.launched is not None and 2 * self.behind >= self.launched)
+        return is_inside or (self.launched is not None and self.behind >= max(self.launched / 2, lag))
 
 
 class Hops:
-    """The buckets of one step that have not yet begun their last hop between machines."""
+    """The buckets of one step that have not yet begun their last hop between machines.
 
-    def __init__(self, convoy: Convoy) -> None:
+    Args:
+        convoy: Holds small exchanges back.
+        lag: The gradients that backward computes during a round trip, the same on all ranks.
+    """
+
+    def __init__(self, convoy: Convoy, lag: float = 0.0) -> None:
         self._convoy = convoy
+        self._lag = lag
         self._travelling: list[_Travelling] = []
 
     def after_send(self, lane: LaneRunner) -> Comm[None]:
@@ -51,7 +56,7 @@ class Hops:
         for earlier in reversed(self._travelling):
             if earlier.launched is not None:
                 earlier.behind += lane.lane.numel
-            if earlier.is_due:
+            if earlier.is_due(self._lag):
                 earlier.behind = 0
                 yield from earlier.lane.flights[-1].advance()
                 self._convoy.depart_if_full()

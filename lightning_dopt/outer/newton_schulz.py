@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -25,6 +26,8 @@ _LARGE = 1024
 """Shorter side from which products on an accelerator take longer than their launches."""
 _HALF_NORM = 128.0
 """The norm that a matrix is given in float16. Its Gram matrix then cannot overflow, and few elements underflow."""
+_WIDE = 256
+"""Side from which a CPU gains by computing one triangle of a symmetric product."""
 _BANDS = 8
 """Bands of rows in which one triangle of a symmetric product is computed: 9/16 of the operations of the whole."""
 
@@ -120,7 +123,7 @@ def _in_half(talls: Sequence[Tensor], shares: float | Tensor, project: bool) -> 
     grams = units.new_zeros(len(talls), side, side)
     for tall, unit, gram in zip(talls, units, grams, strict=True):
         for rows in torch.split(tall.div_(unit), side):
-            gram.add_(_symmetric_product(rows.T[None], rows[None])[0])
+            gram.add_(_symmetric_product(rows.T[None], rows[None], half=True)[0])
     norms = torch.linalg.matrix_norm(grams).clamp_(min=1.0)  # unless it is zero
     factors = _polynomial(grams.div_(norms[:, None, None]), half=True).half()
     energies = grams.diagonal(dim1=1, dim2=2).sum(1).clamp_(min=1.0)
@@ -145,11 +148,14 @@ def _multiply_in_half(
         rows.lerp_(result, share)
 
 
-def _symmetric_product(left: Tensor, right: Tensor) -> Tensor:
-    """Return ``left @ right`` of two batches in float16, for a result that is known to be symmetric."""
+def _symmetric_product(left: Tensor, right: Tensor, half: bool = False) -> Tensor:
+    """Return ``left @ right`` of two batches, for a result that is known to be symmetric; ``half`` multiplies in float16."""
     side = left.shape[1]
+    if not (half or _is_wide(left)):
+        return matmul(left, right)
     product = left.new_empty(len(left), side, side)
-    left, right = left.half(), right.half()
+    if half:
+        left, right = left.half(), right.half()
     height = -(-side // _BANDS)
     for first in range(0, side, height):
         last = first + height
@@ -157,6 +163,10 @@ def _symmetric_product(left: Tensor, right: Tensor) -> Tensor:
         product[:, first:last, :last] = band
         product[:, :first, first:last] = band[:, :, :first].mT
     return product
+
+
+def _is_wide(batch: Tensor) -> bool:
+    return batch.is_cpu and batch.shape[1] >= _WIDE
 
 
 def scratch(shapes: Iterable[torch.Size]) -> int:
@@ -175,7 +185,7 @@ def _is_matrix(shape: torch.Size) -> bool:
 def _gram(tall: Tensor) -> Tensor:
     """Return ``D^T D``."""
     if not is_rounded(tall):
-        return matmul(tall.T, tall)
+        return _symmetric_product(tall.T[None], tall[None])[0]
     # An exact product then copies its operands, so it gets a few rows at a time.
     side = tall.shape[1]
     gram = tall.new_zeros(side, side)
@@ -191,7 +201,7 @@ def _factors(gram: Tensor, share: float | Tensor, project: bool) -> Tensor:
     gram /= torch.linalg.matrix_norm(gram, keepdim=True).clamp_(min=tiny)
     factor = _polynomial(gram)
     overlap = (factor * gram).sum((1, 2), keepdim=True)
-    square = matmul(factor, gram).mul_(factor).sum((1, 2), keepdim=True)
+    square = _symmetric_product(factor, gram).mul_(factor).sum((1, 2), keepdim=True)
     energy = gram.diagonal(dim1=1, dim2=2).sum(1).view_as(square).clamp_(min=1.0)  # unless it is zero
     factor.mul_(_multiple(energy, overlap, square, project))
     if isinstance(share, Tensor):
@@ -208,11 +218,11 @@ def _polynomial(gram: Tensor, half: bool = False) -> Tensor:
     """
     a, b, c = COEFFICIENTS
     # All these matrices are polynomials in the Gram matrix, so their products are symmetric.
-    product = _symmetric_product if half else matmul
+    product = partial(_symmetric_product, half=half)
     current = gram
     factor = None
     for k in range(ITERATIONS):
-        if half:
+        if half or _is_wide(gram):
             step = product(current, current).mul_(c).add_(current, alpha=b)
         else:
             step = add_matmul(current.clone(), current, current, beta=b, alpha=c)

@@ -13,7 +13,8 @@ from tests.support.trainer_tools import on_ranks
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 
-def test_sums_reductions_and_plain_data_of_any_length():
+@pytest.mark.parametrize("size", [2, 3])
+def test_sums_reductions_and_plain_data_of_any_length(size):
     def job(rank):
         for length in (1, 2, 7):
             own = torch.arange(1.0, length + 1) * (rank + 1)
@@ -21,13 +22,13 @@ def test_sums_reductions_and_plain_data_of_any_length():
                 dist.all_reduce(expected := own.clone(), operation)
                 assert direct.can_reduce(own, operation, None)
                 assert direct.reduce_(own.clone(), operation, None).equal(expected)
-            direct.SumInTwoHops(own, (1, 2), dist.group.WORLD).wait()
+            direct.DirectSum(own, (1, 2), dist.group.WORLD).wait()
             assert own.equal(expected)
         for length in range(0, 1200, 32):
-            assert plain.all_gather("x" * length * rank) == ["x" * length * other for other in range(3)]
+            assert plain.all_gather("x" * length * rank) == ["x" * length * other for other in range(size)]
             assert plain.broadcast("x" * length * rank, 1) == "x" * length
 
-    on_ranks(job, 3)
+    on_ranks(job, size)
 
 
 def test_the_waits_of_the_users_own_collectives_count_once():

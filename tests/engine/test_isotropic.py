@@ -36,6 +36,12 @@ def test_a_batch_of_tensors_equals_the_polynomial_of_their_singular_values():
         torch.testing.assert_close(tensor, other, atol=2e-3, rtol=1e-3)
 
 
+@pytest.mark.parametrize("shape", [(260, 300), (300, 260)])
+def test_so_do_wide_matrices_of_whose_products_one_triangle_is_computed(shape):
+    matrix = torch.randn(shape)
+    torch.testing.assert_close(levelled(matrix), by_decomposition(matrix), atol=2e-3, rtol=1e-3)
+
+
 def test_with_few_directions_it_is_near_the_mean_of_the_singular_values():
     u, v = (torch.linalg.qr(torch.randn(size, 3))[0] for size in (64, 16))
     matrix = (u * torch.logspace(0, -1.3, 3)) @ v.T

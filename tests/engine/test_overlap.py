@@ -13,12 +13,13 @@ A_LAYER_EACH = dopt.Gradients(bucket_mb=4e-6 * WIDTH**2)
 CODECS = {"exact": None, "int4": dopt.ErrorFeedback(dopt.Int4()), "low rank": dopt.ErrorFeedback(dopt.LowRank(2))}
 
 
-def train(world, codec, watches, used=range(LAYERS), within=1, scales=(None,) * 3, overflow_at=None):
+def train(world, codec, watches, used=range(LAYERS), within=1, scales=(None,) * 3, overflow_at=None, lag=0):
     """Return the weights, and for each step the messages between machines that have left before the last layer's backward."""
     torch.manual_seed(0)
     layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS))
     plan = dopt.Plan([dopt.Sync(what=A_LAYER_EACH, codec=CODECS[codec] or dopt.Identity())]).across_machines(within)
     engine = dopt.Engine(plan, dict(layers.named_parameters()), world)
+    engine.gradients[0][-1].lag = lag * WIDTH**2
     early = []
 
     def messages():
@@ -67,6 +68,10 @@ def test_a_bucket_without_gradients_comes_last(ranks):
 @pytest.mark.parametrize("codec", ["int4", "low rank"])
 def test_a_second_phase_begins_when_the_next_bucket_leaves(ranks, codec):
     assert early_messages(ranks, codec) == [5 + 4] * 3
+
+
+def test_it_begins_later_if_a_round_trip_takes_as_long_as_three_layers(ranks):
+    assert early_messages(ranks, "low rank", range(LAYERS), 1, (None,) * 3, None, 3) == [5 + 2] * 3
 
 
 @pytest.mark.parametrize("within", [1, 2])

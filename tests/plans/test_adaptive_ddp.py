@@ -214,3 +214,23 @@ def test_without_a_virtual_link_the_codec_follows_the_measured_times(seconds_per
     run = simulation(plans.adaptive_ddp(), 2).run(16)
     (codec,) = {engine.codec_fitter.codec for engine in run.engines}
     assert isinstance(codec, LowRank) == compresses
+
+
+@pytest.mark.parametrize(("waits", "steps"), [((2.0, 2.0), 2), ((2.0, 0.0), 4)])
+def test_a_slow_first_step_on_all_ranks_shortens_the_first_measurement(waits, steps, monkeypatch):
+    monkeypatch.setattr(CodecFitter, "_own_times", lambda _: StepTimes(2.1, 2.0))
+    run = simulation(plans.adaptive_ddp(), 2)
+    for engine, seconds in zip(run.engines, waits, strict=True):
+        engine.world.ledger.stalled("gradients", seconds)
+    assert [engine.codec_fitter.codec for engine in run.run(steps - 1).engines] == [dopt.Int8()] * 2
+    assert dopt.Int8() not in [engine.codec_fitter.codec for engine in run.run(1).engines]
+
+
+def test_all_ranks_let_a_second_hop_wait_for_the_shortest_round_trip(monkeypatch):
+    monkeypatch.setattr(CodecFitter, "_own_times", lambda _: StepTimes(1.0, 1e-3))
+    run = simulation(plans.adaptive_ddp(), 2).run(2)
+    for engine, seconds in zip(run.engines, (0.05, 0.08), strict=True):
+        engine.codec_fitter._round_trip = seconds
+    for engine in run.run(2).engines:
+        weights = sum(weight.numel() for weight in engine.parameters.values())
+        assert engine.gradients[0][-1].lag == pytest.approx(0.2 * weights)
