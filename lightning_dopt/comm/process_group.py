@@ -36,7 +36,7 @@ _LARGE = 2**20
 _TINY = 2**14
 """Bytes of a message that cost less than a round trip, even with a copy for each rank of a machine."""
 _AWAITED_AT_ONCE = ("consensus", "buffers")
-"""The labels of sums that no computing hides. Up to :data:`_LARGE` bytes for each rank, they take at most two hops instead of a ring."""
+"""The labels of sums that no computing hides. Up to :data:`_LARGE` bytes for each rank, they are sent directly."""
 _BEHIND_ROUNDS = ("stop", "fit_link", "control variates")
 """The labels of flags that must arrive as soon as the message of their round, also in a large world."""
 

@@ -160,7 +160,12 @@ class CodecLadder:
         bounds = [self._travel(rung)]
         for each in similar or self._seen:
             more = self._travel(rung) - self._travel(each)
-            bounds.append(self._seen[each].step + min(more, _LAST_BUCKET * more))
+            change = min(more, _LAST_BUCKET * more)
+            if FOUR_BITS < each < rung:
+                # Finding the factors takes less time at a lower rank, too.
+                computing = max(0.0, min(times.step - times.travel for times in self._seen.values()))
+                change = min(change, (self._seen[each].step - computing) * (self.nbytes[rung] / self.nbytes[each] - 1))
+            bounds.append(self._seen[each].step + change)
         above = sorted(each for each in similar if each < rung)[-2:]
         if len(above) == 2:
             # Each further byte saves at most as much time as those before it.

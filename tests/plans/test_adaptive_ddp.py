@@ -13,7 +13,7 @@ from lightning_dopt.compress import DenseBelow, LowRank
 from lightning_dopt.compress.base import Room
 from lightning_dopt.compress.rounded_sum import rounded_sum
 from lightning_dopt.engine.codec_fitter import CodecFitter
-from lightning_dopt.engine.codec_ladder import FOUR_BITS, CodecLadder, StepTimes
+from lightning_dopt.engine.codec_ladder import CODECS, FOUR_BITS, CodecLadder, StepTimes
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.engine.simulate import Simulation
 from lightning_dopt.engine.transfers import Transfers
@@ -158,6 +158,16 @@ def test_it_follows_a_link_down_and_up(bursts):
 def test_factors_that_cost_more_time_than_they_save_are_not_kept():
     """Their encoding may be slow, or their further hops."""
     assert set(follow(CodecLadder(WIDE), 8, 100, factoring=1.5)[0][8:]) == {FOUR_BITS}
+
+
+def test_a_lower_rank_is_tried_if_a_high_one_takes_too_long_to_find():
+    """Four bits wait for most of a step. As on a CPU, the factors of rank 128 take longer than that."""
+    ladder = CodecLadder(WIDE)
+    for _ in range(20):
+        travel = 1.2 * ladder.nbytes[ladder.rung] / ladder.nbytes[FOUR_BITS]
+        factoring = getattr(CODECS[ladder.rung], "rank", 0) / 128
+        ladder.observe(StepTimes(step := 1 + max(travel - 0.4, 0.0) + factoring, travel))
+    assert step < 1.3
 
 
 def test_latency_alone_keeps_eight_bits():
