@@ -49,12 +49,12 @@ EXTENSIONS = {
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
 CEILINGS = {
-    "core": 44_650,
-    "hosted runs": 16_585,
-    "tools": 14_020,
-    "split models": 10_735,
+    "core": 44_690,
+    "hosted runs": 16_560,
+    "tools": 14_030,
+    "split models": 10_725,
     "command": 9_925,
-    "other research": 8_385,
+    "other research": 8_370,
     "other loops": 2_875,
     "lists of names": 685,
 }

@@ -25,7 +25,8 @@ from lightning_dopt.engine.inner import before_update
 from lightning_dopt.engine.outer_step import OuterStep, gather
 from lightning_dopt.engine.storage import PART, Storage
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.flat.slots import Field, FlatTensors, Lane, add_each, buckets, real
+from lightning_dopt.flat import stacks
+from lightning_dopt.flat.slots import Field, FlatTensors, Lane, add_each, buckets, copy_each, real
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.inner import innermost
 from lightning_dopt.outer.optimizers import clear_momentum
@@ -128,8 +129,7 @@ class ReplicaStep(Carried):
                 continue
             self._flat.reclaim()
             weights = [field.of(lane.live).view(-1) for field in _by_size(fields)]
-            for first in range(0, len(weights), self._site.size):
-                yield from gather(self._site, weights[first : first + self._site.size], lane.live.device, "outer step")
+            yield from _gather_dealt(self._site, weights)
 
     def _step(self, step: OuterStep, parts: Sequence[Lane]) -> None:
         (options,) = step.optimizer.param_groups
@@ -181,6 +181,18 @@ class ReplicaStep(Carried):
 def _by_size(fields: Sequence[Field]) -> list[Field]:
     """Return tensors in the order in which they are dealt to the ranks of a site."""
     return sorted(fields, key=lambda field: -field.numel)
+
+
+def _gather_dealt(site: World, vectors: list[Tensor]) -> Comm[None]:
+    """Give all ranks the vectors that were dealt to each, longest first. Short ones travel together, which saves launches."""
+    while vectors and len(vectors[0]) * len(vectors) > stacks.ELEMENTS:
+        yield from gather(site, vectors[: site.size], vectors[0].device, "outer step")
+        vectors = vectors[site.size :]
+    if shares := [vectors[k :: site.size] for k in range(min(site.size, len(vectors)))]:
+        joined = [torch.cat(share) for share in shares]
+        yield from gather(site, joined, vectors[0].device, "outer step")
+        for share, vector in zip(shares, joined, strict=True):
+            copy_each(share, torch.split(vector, [len(each) for each in share]))
 
 
 def _packed(fields: Sequence[Field]) -> list[Field]:

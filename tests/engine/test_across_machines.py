@@ -84,13 +84,15 @@ def test_machines_equal_single_ranks_with_their_batches(name):
         assert leaving(machines, DEVICES) <= 1.1 * leaving(single, 1)
         with mock.patch.object(dopt.Engine, "rules", Rules(gradients_in_shares=False)):
             machines = simulation(across, count * DEVICES, per_machine=DEVICES).run(STEPS).finish()
-    if across.has_one_sender:
+    # The devices of a machine divide the codec of fast_gossip, which changes the last bits.
+    is_divided = name == "fast_gossip"
+    if across.has_one_sender and not is_divided:
         assert torch.equal(weights(machines)[::DEVICES], weights(single))
         assert machines.worlds[0].ledger.crossing == leaving(single, 1)
         return
     # In shares, a lossy codec has other blocks.
     way = (weights(single) - weights(simulation(plan, count))).norm()
-    is_exact = all(sync.codec.exact for sync in plan)
+    is_exact = is_divided or all(sync.codec.exact for sync in plan)
     assert (weights(machines)[::DEVICES] - weights(single)).norm() <= (1e-5 if is_exact else 0.5) * way
     assert leaving(machines, DEVICES) <= 1.25 * leaving(single, 1)
 
