@@ -22,6 +22,12 @@ from lightning_dopt._utils.patch import patch, patched, wrap
 from lightning_dopt.lightning import PACKAGE, CheckpointConnector, ModelCheckpoint, TrainerFn, TrainerStatus, fabric
 
 
+def strategy_name(trainer: Any) -> str:
+    """Return the name that the Trainer was given or has chosen for its strategy, or else that of its class."""
+    given = getattr(trainer._accelerator_connector, "_strategy_flag", None)
+    return given if isinstance(given, str) else type(trainer.strategy).__name__
+
+
 def wrapped_sampler(sampler: Any) -> Any:
     """Return the script's sampler within Lightning's ``DistributedSamplerWrapper``; ``None`` for any other object."""
     if type(sampler).__name__ != "DistributedSamplerWrapper":

@@ -15,7 +15,7 @@ from typing_extensions import override
 
 from lightning_dopt import export
 from lightning_dopt.callbacks import DifferentialPrivacy
-from lightning_dopt.lightning import Callback, CombinedLoader, LightningModule, Trainer, rank_zero_info
+from lightning_dopt.lightning import Callback, CombinedLoader, LightningModule, Trainer, _private, rank_zero_info
 from lightning_dopt.strategies import ReplicaStrategy
 from lightning_dopt.tools import check_int
 
@@ -247,7 +247,7 @@ class WholeRun(LightningModule):
         shown = {f"--model.{name}": value for name, value in options.items() if value is not None}
         if trainer.optimizers and "lr" in trainer.optimizers[0].defaults:
             shown.setdefault("--model.lr", trainer.optimizers[0].defaults["lr"])
-        shown["--trainer.strategy"] = type(trainer.strategy).__name__
+        shown["--trainer.strategy"] = _private.strategy_name(trainer)
         shown["--trainer.precision"] = (
             "bf16-mixed" if hasattr(self, "bf16") and self.bf16.is_used else trainer.precision
         )

@@ -126,6 +126,7 @@ def test_the_card_has_the_first_and_the_final_loss_and_measuring_changes_no_weig
     assert f"| 0 | `val/loss` | {before:.4g} |" in card
     assert f"| 6 | `val/loss` | {after:.4g} |" in card
     assert "`chats.jsonl`" in card
+    assert f"| --trainer.strategy | `{strategy}` |" in card
 
 
 @pytest.mark.slow
