@@ -2,8 +2,8 @@
 
 * ``gossip``, with ``scale_tables=False``, must have the weights of the same method written by hand, bit for bit, and its
   validation loss.
-* ``compressed_ddp`` must differ from DDP by less than 5 % of the change of the weights.
-* ``slow_link`` must move the same weights as gossip by hand, in a similar direction.
+* ``adaptive_ddp``, held at eight bits, must differ from DDP by less than 5 % of the change of the weights.
+* ``slow_link`` and ``fast_gossip`` must move the same weights as gossip by hand, in a similar direction.
 * ``LowRank`` must give gradients to the same layers as the dense model, and factors of full rank must give its loss.
 
 The patterns of manual optimization are those of Lightning's page on it, and some from public reports. They run for 36 batches
@@ -18,8 +18,8 @@ that of the unharmed run six steps earlier.
 
 In the other lists, strategies run on two ranks, which must end with equal weights and buffers, and must have had the control's
 learning rates. ``LowRank`` runs on one. Whole architectures take two steps at a reduced size. All other entries take twelve
-steps within a small language model, and are resumed under ``slow_link`` and ``LowRank``. So these runs find crashes and wrong
-updates, and do not measure the final loss.
+steps within a small language model, and are resumed under ``slow_link``, ``fast_gossip`` and ``LowRank``. So these runs find
+crashes and wrong updates, and do not measure the final loss.
 
 A refusal counts only if the run works after its advice is followed. ``LowRank`` refuses models in which all matrices are frozen
 or computed, as with adapters, ``BaseFinetuning`` or weight normalization. The strategies refuse quantization-aware layers until

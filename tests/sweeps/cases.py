@@ -16,6 +16,7 @@ from tests.support.trainer_tools import trainer
 
 TOKENS = 300
 WIDTH = 32
+STRATEGIES = ("gossip", "fast_gossip", "adaptive_ddp", "slow_link")
 
 
 class NextToken(nn.Module):
@@ -79,7 +80,7 @@ class Case:
     is_large: bool = False
     advice: dict = field(default_factory=dict)
     low_rank: dict = field(default_factory=dict)
-    methods: tuple = ("gossip", "compressed_ddp", "slow_link", "LowRank")
+    methods: tuple = (*STRATEGIES, "LowRank")
 
 
 def plain_sgd(model, _):

@@ -14,7 +14,9 @@ import torch.distributed as dist
 from lightning.pytorch.strategies import DDPStrategy
 
 from lightning_dopt import GossipStrategy, lowrank
+from lightning_dopt._utils.patch import patched
 from lightning_dopt.callbacks import LowRank
+from lightning_dopt.engine.codec_ladder import CodecLadder
 from lightning_dopt.errors import Refusal
 from lightning_dopt.lowrank.choice import Request, choose
 from lightning_dopt.lowrank.convert import apply
@@ -79,6 +81,11 @@ def require_close(found, wanted, what, **tolerance):
         torch.testing.assert_close(found, wanted, equal_nan=True, **tolerance)
     except AssertionError as error:
         raise VerdictError(WRONG, f"{what}: {error}") from None
+
+
+def in_eight_bits():
+    """Keep ``adaptive_ddp`` from taking the load of the machine for a slow link."""
+    return patched(CodecLadder, observe=lambda *_: None)
 
 
 def flat(tensors):
@@ -166,17 +173,24 @@ class Trial:
             require_close(found.states, wanted.states, "the optimizer", rtol=0, atol=0)
             require_close(found.loss, wanted.loss, "the validation", rtol=1e-3, atol=1e-5)
 
-    def compressed_ddp(self):
+    def adaptive_ddp(self):
         optimizer = sgd_from_the_second_step if self.case.is_large else SGD
         wanted, _ = self.run(optimizer, lambda: "ddp_find_unused_parameters_true", is_control=True)
-        found, _ = self.replicas("compressed_ddp", optimizer, wanted)
+        with in_eight_bits():
+            found, _ = self.replicas("adaptive_ddp", optimizer, wanted)
         distance = (flat(found.weights) - flat(wanted.weights)).norm()
         change = flat(wanted.changes).norm()
         require(distance <= 0.05 * change, f"the distance from DDP is {distance / change:.2f} of its change")
 
     def slow_link(self):
+        self._check_direction("slow_link")
+
+    def fast_gossip(self):
+        self._check_direction("fast_gossip")
+
+    def _check_direction(self, method):
         wanted, _ = self.by_hand
-        found, other = self.replicas("slow_link", ADAM, wanted, resumes=True)
+        found, other = self.replicas(method, ADAM, wanted, resumes=True)
         changes = found.changes
         for name, change in wanted.changes.items():
             if not (found.gradients.get(name) or other.gradients.get(name)):

@@ -8,7 +8,7 @@ from torch import nn
 from torch.ao import quantization
 from torch.nn.utils import parametrizations, prune
 
-from tests.sweeps.cases import WIDTH, Case, NextToken, next_token, plain_sgd
+from tests.sweeps.cases import STRATEGIES, WIDTH, Case, NextToken, next_token, plain_sgd
 
 SHAPES = {"1d": (8,), "2d": (2, 4), "3d": (2, 2, 2)}
 TRANSFORMER = {"d_model": WIDTH, "nhead": 2, "dim_feedforward": WIDTH, "batch_first": True}
@@ -141,7 +141,7 @@ def cases():
         fields = {"optimizer": plain_sgd} if name.startswith("sparse") else {}
         if "quantization" in name:
             advice = ("on one batch before the fit", {"model": partial(model_with, *layer, is_called=True)})
-            fields["advice"] = dict.fromkeys(("gossip", "compressed_ddp", "slow_link"), advice)
+            fields["advice"] = dict.fromkeys(STRATEGIES, advice)
         # DDP also needs lazy layers to have run.
         found[name] = Case(partial(model_with, *layer, is_called=name.startswith("Lazy")), **fields)
     return found

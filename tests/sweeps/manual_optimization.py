@@ -11,10 +11,11 @@ from lightning_dopt.errors import RefusalError
 from tests.support import manual_modules
 from tests.support.nodes import LastWeights, listening, place
 from tests.support.trainer_tools import flat, on_ranks, trainer
-from tests.sweeps.harness import CRASHES, NO_CONTROL, REFUSED, WORKS, WRONG
+from tests.sweeps.cases import STRATEGIES
+from tests.sweeps.harness import CRASHES, NO_CONTROL, REFUSED, WORKS, WRONG, in_eight_bits
 
 CONTROL = "ddp_find_unused_parameters_true"
-METHODS = ("gossip", "compressed_ddp", "slow_link", "pooled")
+METHODS = (*STRATEGIES, "pooled")
 EPOCHS = 3
 # The names would fit their rounds to the load of the machine.
 FIXED = {"slow_link": partial(dopt.SlowLinkStrategy, 4), "pooled": partial(dopt.PooledStrategy, 4)}
@@ -47,7 +48,7 @@ def fit(kind, method):
         strategy = FIXED[method]() if method in FIXED else method
         made = trainer(strategy, 2, num_nodes=2, max_epochs=EPOCHS, use_distributed_sampler=False, callbacks=[last])
         try:
-            with listening() as lines:
+            with listening() as lines, in_eight_bits():
                 made.fit(module, manual_modules.own_data(rank))
         except RefusalError as error:
             return str(error)
@@ -84,7 +85,7 @@ class OwnTrial:
         if not (torch.equal(last[0], last[1]) and torch.equal(last[2], last[3])):
             return "the devices of a node differ"
         apart = (last[0] - last[2]).norm() / (last[0] - flat(start)).norm()
-        if apart > (0.0 if method == "compressed_ddp" else 0.4):
+        if apart > (0.0 if method == "adaptive_ddp" else 0.4):
             return f"the nodes are {apart:.2f} of their way apart"
         if any("have trained alone" in said or "have different weights" in said for _, _, said in ranks):
             return "the safety net has warned"
@@ -94,7 +95,7 @@ class OwnTrial:
             ours, theirs = (
                 torch.cat([(end[name] - first[name]).flatten() for name in first]) for end in (final, control)
             )
-            if method == "compressed_ddp" and (ours - theirs).norm() > 0.05 * theirs.norm():
+            if method == "adaptive_ddp" and (ours - theirs).norm() > 0.05 * theirs.norm():
                 return f"{part} is {(ours - theirs).norm() / theirs.norm():.2f} of its way from DDP's"
             if not cosine_similarity(ours, theirs, 0) > 0.3:
                 return f"{part} has moved with a cosine of {cosine_similarity(ours, theirs, 0):.2f} to DDP's way"

@@ -10,6 +10,7 @@ from transformers import optimization
 from tests.sweeps.cases import TOKENS, WIDTH, Case, NextToken
 
 NEEDS_CUDA = ["fused*", "bnb*"]
+METHODS = ("gossip", "fast_gossip", "slow_link")
 
 
 def classes_of(library, module):
@@ -43,6 +44,6 @@ def cases():
     del kinds["torch LBFGS"]  # which is refused
     kinds.pop("transformers LayerWiseDummyOptimizer", None)  # which takes no step
     return {
-        name: Case(partial(model_for, name), optimizer=partial(create, name, kind), methods=("gossip", "slow_link"))
+        name: Case(partial(model_for, name), optimizer=partial(create, name, kind), methods=METHODS)
         for name, kind in kinds.items()
     }
