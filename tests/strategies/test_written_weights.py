@@ -131,14 +131,21 @@ class HasNothingLeftToLearn(RollsBack):
         if hook == self.hook and self.global_step == self.step:
             self.load_state_dict({name: torch.full_like(value, 0.25) for name, value in self.state_dict().items()})
 
+    later = ()
+
     def loss(self, batch):
+        if self.global_step > self.step:
+            self.later = (*self.later, flat(self).clone())
         return super().loss(batch) * (self.global_step < self.step)
 
 
 def corrected_errors(world, name):
     with warnings.catch_warnings():
         warnings.filterwarnings("error", ".*weights were written")
-        runs = [fit(world, dopt.ReplicaStrategy(CORRECTED[name]()), HasNothingLeftToLearn(k), 28) for k in (9, 12)]
+        modules = [HasNothingLeftToLearn(step) for step in (9, 12)]
+        runs = [fit(world, dopt.ReplicaStrategy(CORRECTED[name]()), module, 28) for module in modules]
+    # Variates cancel in the final mean, so each rank's own weights count too.
+    runs += [weights for module in modules for weights in module.later]
     return [float((weights - 0.25).abs().max()) for weights in runs]
 
 
