@@ -24,6 +24,8 @@ from torch.utils._pytree import tree_leaves
 import lightning_dopt as dopt
 from benchmarks.gpu.hosted_machine import MOCK
 from benchmarks.gpu.ranks import Place, RankError, Ranks
+from lightning_dopt._utils.patch import patched
+from lightning_dopt.engine.codec_ladder import CodecLadder
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.flat import stacks
 
@@ -143,7 +145,9 @@ def _fit(place: Place, name: str, module: Layers, counter: Counter) -> tuple[Any
     strategy = STRATEGIES[name](within=DEVICES, **options)
     readings = Readings(counter)
     trainer = place.trainer(strategy, max_steps=2 * ROUND + 1, callbacks=[readings], log_every_n_steps=50)
-    trainer.fit(module, [0] * 100)
+    # Otherwise adaptive_ddp could take the load of the machine for a slow link, and leave its eight bits.
+    with patched(CodecLadder, observe=lambda *_: None):
+        trainer.fit(module, [0] * 100)
     return strategy, readings
 
 
