@@ -39,14 +39,15 @@ The rule
   that it would take by itself. A fine-tune also gets ``lo_fi``. Nodes with several ranks also get ``diloco`` and ``slow_link``
   with each node as one replica. Whatever is left out is named with its reason.
 * **Time** is computing, encoding, the part of the transfers that the backward pass or local steps do not hide, and the means of
-  the replicas for validations, checkpoints and the end.
+  the replicas for validations, checkpoints and the end. The round trips at the start and around validations count too.
 * **Loss** follows a rule fitted to published runs and to ours. ``lightning_dopt/strategies/planned/planner/evidence.py`` has
   each number with its range and source. The printed ranges combine the best and the worst value of each.
 * **The choice** rests on three estimates of the time to DDP's loss: the shortest, the likely and the longest. The method with
   the lowest geometric mean of them wins, so an uncertain gain counts less. DDP is kept unless another method gains 10 %. After
   DDP, ``slow_link`` has the same preference where it may save steps: from random weights, with up to eight replicas and rounds
-  of up to 16 steps. The planner does not know that this gain fades with the width. ``max_loss=0.01`` leaves out methods with a
-  likely loss above 1 %; ``prefer="loss"`` takes the lowest loss among those that hardly wait.
+  of up to 16 steps. The planner does not know that this gain fades with the width. Next, ``slow_link``, ``adaptive_ddp`` and
+  ``compressed_ddp`` have that preference over the other methods. ``max_loss=0.01`` leaves out methods with a likely loss above
+  1 %; ``prefer="loss"`` takes the lowest loss among those that hardly wait.
 * **Memory** is that of weights, gradients, Adam and the method, in float32 unless ``--dtype`` says otherwise. From numbers,
   ``slow_link`` may offload its state. Methods that do not fit are left out. If none fits, the output says over how many devices
   to shard.
@@ -54,9 +55,9 @@ The rule
 Limits
 ------
 
-* The choice is not tested on an unseen job, and is never ``fast_gossip`` or ``pooled``.
-  ``python -m benchmarks.strategies.planned.choice`` compares it with five fixed methods, on a fine-tune to which the rule was
-  fitted. At 100 Mbit/s and above, it misses ``slow_link`` there.
+* The choice is not tested on an unseen job, and is never ``fast_gossip`` or ``pooled``. ``python -m benchmarks.stopwatch``
+  compares it with timed fits, and ``python -m benchmarks.strategies.planned.choice`` with five fixed methods. The rule was
+  fitted to both.
 * ``"planned"`` needs automatic optimization and a known number of steps.
 * Losses assume Adam and similar data on all ranks. Those of fine-tuning come from short runs of two models on two ranks.
 * The loss of ``slow_link`` is measured for rounds of up to 16 steps; for longer ones the planner estimates it.

@@ -24,6 +24,8 @@ Objection = Callable[[Candidate], str | None]
 
 WORTH = 1.1
 """DDP is left only for a method that is this many times as fast: forecasts are that far off, and DDP loses nothing."""
+_TIMED = ("compressed_ddp", "adaptive_ddp", "slow_link")
+"""The advised methods, which were timed in whole fits. The first is what ``adaptive_ddp`` does on a fast link."""
 SLOWEST = 1.5
 """With ``prefer="loss"``, a run may take this many times as long as without communication."""
 
@@ -174,7 +176,8 @@ def _too_large(each: Candidate, run: Workload) -> str | None:
 
 
 def _fastest(candidates: list[Candidate]) -> Candidate:
-    """DDP unless another method is clearly faster, and then likewise ``slow_link`` where it may save steps.
+    """DDP unless another method is clearly faster, and then likewise ``slow_link`` where it may save steps, and then the
+    methods that the manual advises.
 
     Otherwise, of those within 2 % of the fastest, the one that sends least.
     Streaming DiLoCo in one bit must be clearly faster, too: less is known of what it loses.
@@ -182,7 +185,8 @@ def _fastest(candidates: list[Candidate]) -> Candidate:
     clearly = [each for each in candidates if each.expected_seconds <= WORTH * candidates[0].expected_seconds]
     ddp = [each for each in clearly if each.method == "ddp"]
     saving_steps = [each for each in clearly if each.loss is not None and each.loss.low < 0]
-    if advised := ddp or saving_steps:
+    timed = [each for each in clearly if each.method in _TIMED]
+    if advised := ddp or saving_steps or timed:
         return advised[0]
     proven = [each for each in clearly if each.options.get("codec") != "sign"] or clearly
     near = [each for each in proven if each.expected_seconds <= 1.02 * proven[0].expected_seconds]

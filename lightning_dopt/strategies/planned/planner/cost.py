@@ -67,6 +67,8 @@ class Candidate:
     """The loss of this run falls as ``steps ** -exponent``."""
     memory: int = 0
     """Bytes of memory that a rank needs."""
+    start_seconds: float = 0.0
+    """Time of the round trips at the start and around validations, and of the first steps of ``adaptive_ddp``."""
 
     @property
     def total_bytes(self) -> float:
@@ -76,7 +78,7 @@ class Candidate:
     @property
     def total_seconds(self) -> float:
         """Time of the run with the given number of steps, without the computing of validations and the writing of files."""
-        return self.steps * self.seconds_per_step + self.mean_seconds
+        return self.steps * self.seconds_per_step + self.mean_seconds + self.start_seconds
 
     @property
     def plan(self) -> Plan:
@@ -140,9 +142,9 @@ class Candidate:
         fastest, slowest = self.step_range or (self.seconds_per_step,) * 2
         fewest, likely, most = (self.steps * factor for factor in self.more_steps())
         return (
-            fewest * fastest + evidence.TRANSFER.low * self.mean_seconds,
-            likely * self.seconds_per_step + self.mean_seconds,
-            most * slowest + evidence.TRANSFER.high * self.mean_seconds,
+            fewest * fastest + evidence.TRANSFER.low * self.mean_seconds + self.start_seconds,
+            likely * self.seconds_per_step + self.mean_seconds + self.start_seconds,
+            most * slowest + evidence.TRANSFER.high * self.mean_seconds + self.start_seconds,
         )
 
     @property
@@ -215,7 +217,15 @@ def candidate(method: str, options: Options, run: Workload) -> Candidate:
         step_range=(low, high),
         exponent=evidence.exponent(run.steps),
         memory=_memory(method, options, run),
+        start_seconds=_start_seconds(method, run),
     )
+
+
+def _start_seconds(method: str, run: Workload) -> float:
+    seconds = (evidence.START_HOPS + evidence.EVALUATION_HOPS * run.evaluations()) * run.link.latency
+    if method == "adaptive_ddp":
+        seconds += evidence.DESCENT * run.link.transfer(all_reduce_bytes(run.count, run.n // run.within))
+    return seconds
 
 
 def _encoding(method: str, options: Options, run: Workload) -> float:

@@ -66,6 +66,10 @@ ENCODING |= {"int8": 18.0, "e3m0": 24.0, "sign": 18.0, "adaptive_ddp": 20.0}
 From the runs of ``python -m benchmarks.strategies.planned.choice``.
 Those of ``drive``, ``int8``, ``sign`` and ``adaptive_ddp`` are estimates."""
 
+START_HOPS, EVALUATION_HOPS, DESCENT = 150, 60, 3.0
+"""The latencies that the start of a fit takes, and each validation with its checkpoint; and the messages in eight bits that
+``adaptive_ddp`` sends until it has found its codec: ``python -m benchmarks.stopwatch``."""
+
 LEVELLING = 0.25
 """The same for the isotropic change of a matrix, for each element of its shorter side: ten operations per element and side."""
 
@@ -120,10 +124,11 @@ FINE_TUNING = {
         0.0, 0.3, 1.5, "not measured from trained weights: the likely PER_ROUND of pictures and of text"
     ),
     "lo_fi": Measured(
-        0.0, 0.06, 0.092, "+2.4 and +9.2 % after 64 steps; none in long runs of large models, arXiv 2210.11948"
+        0.0, 0.06, 0.27, "+2.4 and +9.2 % after 64 steps; none in long runs of large models, arXiv 2210.11948"
     ),
 }
-"""Loss from trained weights for a round as long as the run: ``python -m benchmarks.strategies.planned.choice``."""
+"""Loss from trained weights for a round as long as the run: ``python -m benchmarks.strategies.planned.choice``. The most for
+``lo_fi`` is what one machine loses in ``python -m benchmarks.stopwatch``."""
 
 PER_STEP = Measured(0.0, 0.1, 0.25, "`benchmarks.second_machine`, `benchmarks.strategies.planned.choice`: mostly < 0")
 """Loss of ``slow_link`` for each of the first 24 steps of a round, times the steps of the run. One in one bit counts 1.5 times."""
