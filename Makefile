@@ -30,7 +30,7 @@ packages = $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('pl
 DEVICE ?= cuda
 
 .PHONY: install constraints run test test-rest test-hosted test-slice test-all pretrained check lint bench gpu docs wheel-env wheel wheel-jobs \
-	oldest oldest-env oldest-slice oldest-qlora oldest-pins newest headline tables projects projects-env peers peers-env sweeps chaos windows windows-join clean
+	oldest oldest-env oldest-slice oldest-qlora oldest-pins newest tables projects projects-env peers peers-env sweeps chaos windows windows-join clean
 
 # A target that depends on $(NEEDS)NAME gets the packages of needs_NAME. The file says that they are installed.
 NEEDS := $(VENV)/.has-
@@ -59,9 +59,6 @@ constraints: $(NEEDS)run  ## pin all packages that pyproject.toml needs; version
 
 run: $(NEEDS)run  ## give two hosted machines behind a slow link, and one machine, the same time, and compare their losses
 	$(BIN)/python -m recipes.demo_same_time
-
-headline: $(NEEDS)run  ## time them to the same loss three times, and write the median into the manual; needs a quiet machine
-	$(BIN)/python -m benchmarks.headline
 
 tables: $(NEEDS)recipes  ## measure all tables with a loss of slow_link again, after a change of its defaults
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.defaults

@@ -267,7 +267,7 @@ nav:
           - Gossip on non-IID data: notebooks/gossip.ipynb
       - Measurements:
           - Overview: measurements/index.md
-          - Time to the same loss: measurements/same_loss.md
+          - The time of a fit: measurements/same_loss.md
           - slow_link against DDP: measurements/slow_links.md
           - Links and faults: measurements/servers.md
           - Low-rank models: measurements/lowrank.md

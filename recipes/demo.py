@@ -93,7 +93,7 @@ class Comparison:
         ]
 
     def sentence(self) -> str:
-        """Return the result in words, which is also the headline of the README."""
+        """Return the result in words."""
         return (
             f"Two machines behind a {MBIT:g} Mbit/s link train a small GPT in {self.hosted.seconds:.0f} s. For the same loss, "
             f"one machine needs {self.time_of(self.plain)}, or {self.time_of(self.outer)} with our outer step."

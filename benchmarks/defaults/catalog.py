@@ -47,5 +47,5 @@ BENCHMARKS = {
     "payoff": Benchmark("benchmarks.hosted.payoff", queue=1),
     "different_data": Benchmark("benchmarks.hosted.different_data", "different_data", ("slow_link",), queue=1),
     "planner": Benchmark("benchmarks.strategies.planned.choice --recipes llm", "planned", ("slow_link",), queue=1),
-    "headline": Benchmark("benchmarks.headline --repeats 1", queue=None),
+    "stopwatch": Benchmark("benchmarks.stopwatch", "stopwatch", _WITH_THE_RULE, queue=None),
 }

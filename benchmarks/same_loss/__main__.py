@@ -1,6 +1,6 @@
 """``python -m benchmarks.same_loss``: the time to the same loss, for each method and link.
 
-It trains the settings that ``docs/_data/results/same_loss.json`` lacks, and then draws the tables and the figure.
+It trains the settings that ``docs/_data/results/same_loss.json`` lacks, and then draws the tables.
 ``DOPT_BENCHMARK_DATA`` names the folder of the data; see ``benchmarks/defaults/__init__.py``.
 """
 

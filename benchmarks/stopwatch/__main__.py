@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 
 from benchmarks import tables
-from benchmarks.stopwatch import cells, forecasts
+from benchmarks.stopwatch import cells, forecasts, report
 from benchmarks.stopwatch.jobs import JOBS
 from benchmarks.support import ranks, whole_runs
 
@@ -23,7 +23,6 @@ from benchmarks.support import ranks, whole_runs
 def measure(fit: cells.Fit) -> whole_runs.Result:
     """Run a fit in processes of its own."""
     command = [sys.executable, "-m", "benchmarks.stopwatch.fit", fit.job, fit.method.name, str(fit.method.setting)]
-    command.append(f"--seed={fit.seed}")
     if fit.is_short:
         command.append(f"--max-steps={cells.SHORT}")
     if fit.link is not None:
@@ -39,16 +38,16 @@ def measure(fit: cells.Fit) -> whole_runs.Result:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("jobs", nargs="*", metavar="JOB", default=list(JOBS), help=", ".join(JOBS))
-    parser.add_argument("--repeat", action="store_true", help="add two seeds to the cells on which the advice rests")
     given = parser.parse_args()
     for job in given.jobs:
         # The emulated machines cannot reach a model hub, so this fills the cache.
         JOBS[job].model()
-        for fit in (cells.repeated if given.repeat else cells.fits)(job):
+        for fit in cells.fits(job):
             if fit.result is None:
                 whole_runs.keep(cells.RESULTS, {fit.key: measure(fit)})
                 print(f"{fit.key}: {fit.result}", flush=True)
         forecasts.store(job)
+    report.figure().savefig(report.IMAGE, dpi=130)
     tables.write()
 
 

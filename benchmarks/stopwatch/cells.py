@@ -17,6 +17,8 @@ SETTINGS = {ACCUMULATED: (8, 4, 2), HOOK: (2, 8, 32)}
 """The settings of the baselines, from the fewest bytes to the most."""
 AS_GOOD = 1.03
 """A loss is as good as DDP's up to this multiple of it."""
+REPEATED, RUNS = "resnet", (1, 2, 3)
+"""The job with cells that have several runs, and the numbers of these."""
 SHORT = 5
 """The optimizer steps from which the time of DDP without a hook is extended on a slow link, where each takes seconds."""
 
@@ -44,12 +46,13 @@ class Fit(NamedTuple):
     job: str
     method: Method
     link: Link | None = None
-    seed: int = 1
+    run: int = 1
+    """All runs have the same seed. Their results differ, since our methods follow measured times."""
 
     @property
     def key(self) -> str:
         link = "alone" if self.link is None else f"{self.link.mbit}/{self.link.round_trip}"
-        return f"{self.job}, {self.method.name} {self.method.setting}, {link}, {self.seed}"
+        return f"{self.job}, {self.method.name} {self.method.setting}, {link}, {self.run}"
 
     @property
     def is_short(self) -> bool:
@@ -71,9 +74,9 @@ class Cell(NamedTuple):
 
 
 def cell(job: str, method: Method, link: Link | None) -> Cell | None:
-    """Return the figures of all seeds that were run."""
+    """Return the figures of all runs so far."""
     first = Fit(job, method, link)
-    results = [result for seed in (1, 2, 3) if (result := first._replace(seed=seed).result)]
+    results = [result for run in RUNS if (result := first._replace(run=run).result)]
     if not results:
         return None
     if first.is_short:
@@ -95,9 +98,11 @@ def _extended(job: str, method: Method, short: whole_runs.Result) -> Cell:
 
 def search(job: str, name: str) -> Iterator[Method]:
     """Yield the settings of a baseline until one ends as well as DDP. Each must have run before the next is asked for."""
+    # No more is asked of a baseline than our compressed gradients reach.
+    limit = max(AS_GOOD * _loss(job, DDP), _loss(job, Method("adaptive_ddp")))
     for setting in SETTINGS[name]:
         yield Method(name, setting)
-        if _loss(job, Method(name, setting)) <= AS_GOOD * _loss(job, DDP):
+        if _loss(job, Method(name, setting)) <= limit:
             return
 
 
@@ -123,11 +128,7 @@ def fits(job: str) -> Iterator[Fit]:
         yield from (Fit(job, method, FAST) for method in search(job, name))
     for method in (best(job, HOOK), best(job, ACCUMULATED), DDP, Method(ADVISED[2])):
         yield from (Fit(job, method, link) for link in LINKS)
-
-
-def repeated(job: str) -> Iterator[Fit]:
-    """Yield two more seeds of the cells on which the advice rests."""
-    for seed in (2, 3):
-        yield Fit(job, Method(ALONE), seed=seed)
-        for method in (Method("slow_link"), Method("adaptive_ddp"), best(job, HOOK)):
-            yield from (Fit(job, method, link, seed) for link in LINKS if link != FAST)
+    if job == REPEATED:
+        for run in RUNS[1:]:
+            yield Fit(job, Method(ALONE), run=run)
+            yield from (Fit(job, Method(name), link, run) for name in ADVISED[:2] for link in LINKS[1:])

@@ -113,10 +113,10 @@ def _strategy(method: Method) -> Any:
     return {ALONE: "auto", ACCUMULATED: "ddp"}.get(method.name, method.name)
 
 
-def timed_fit(job: Job, method: Method, seed: int, folder: Path, max_steps: int = -1) -> dict[str, Any] | None:
+def timed_fit(job: Job, method: Method, folder: Path, max_steps: int = -1) -> dict[str, Any] | None:
     """Return the times and the held-out scores on rank 0."""
     data = job.data()
-    seed_everything(seed, verbose=False)
+    seed_everything(1, verbose=False)
     # Adam's best learning rate grows with about the square root of the batch size.
     module = Module(job, job.rate * math.sqrt(method.accumulated))
     training = DataLoader(data.training, job.batch_size, shuffle=True, collate_fn=list)
@@ -153,14 +153,16 @@ def main() -> None:
     parser.add_argument("job", choices=JOBS)
     parser.add_argument("method")
     parser.add_argument("setting", type=int)
-    parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--max-steps", type=int, default=-1)
     parser.add_argument("--json", type=Path, required=True, help="gets the result; its folder gets the checkpoints")
     given = parser.parse_args()
     method = Method(given.method, given.setting)
-    result = timed_fit(JOBS[given.job], method, given.seed, given.json.parent, given.max_steps)
+    result = timed_fit(JOBS[given.job], method, given.json.parent, given.max_steps)
     if result is not None:
         given.json.write_text(json.dumps(result))
+    if torch.distributed.is_initialized():
+        # Otherwise a thread of gloo may abort the process while Python exits.
+        torch.distributed.destroy_process_group()
 
 
 if __name__ == "__main__":

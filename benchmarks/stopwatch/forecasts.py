@@ -21,7 +21,7 @@ def store(name: str) -> None:
     job = JOBS[name]
     alone = cells.Fit(name, Method(ALONE)).result
     assert alone is not None
-    # The planner leaves out what all methods share: the start, the computing of validations and the writing of files.
+    # The planner leaves out the computing that all methods share: the start, validations and the writing of files.
     shared = alone["seconds"] - alone["in batches"]
     shapes = {weight: tensor.shape for weight, tensor in job.model().named_parameters()}
     for link in cells.LINKS:

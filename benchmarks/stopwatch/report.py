@@ -1,8 +1,9 @@
-"""The tables of ``docs/_data/results/stopwatch.json``."""
+"""The tables and the figure of ``docs/_data/results/stopwatch.json``."""
 
 from __future__ import annotations
 
 from functools import partial
+from typing import Any
 
 from benchmarks import tables
 from benchmarks.stopwatch import cells, forecasts
@@ -12,7 +13,9 @@ from benchmarks.stopwatch.jobs import JOBS
 from benchmarks.support import whole_runs
 
 COMMAND = "python -m benchmarks.stopwatch"
-HARDWARE = "two emulated machines with one CPU core each"
+HARDWARE = "two emulated machines, each with one core of an AMD EPYC (Zen 5)"
+IMAGE = tables.DOCS / "images" / "stopwatch.png"
+_ALONE = {"one machine, as many steps": 1, "one machine, as many samples": 2}
 
 
 def rows(job: str) -> dict[str, Method]:
@@ -30,20 +33,20 @@ def rows(job: str) -> dict[str, Method]:
 def _text(cell: Cell | None) -> str:
     if cell is None:
         return "not measured"
-    return f"{cell.seconds:.0f} s ({cell.loss:.2f})"
+    return f"{cell.seconds:.0f} s ({cell.loss:.2f}, {cell.accuracy:.0f} %)"
 
 
 def times(job: str) -> tables.Table:
-    """The seconds and the held-out loss of each method on each link."""
+    """The seconds, the held-out loss and the accuracy of each method on each link."""
     body: list[list[object]] = []
-    for title, multiple in (("one machine, as many steps", 1), ("one machine, as many samples", 2)):
+    for title, multiple in _ALONE.items():
         body.append([title, *[_text(cells.cell(job, Method(ALONE, multiple), None))] * len(LINKS)])
     for title, method in rows(job).items():
         body.append([title, *(_text(cells.cell(job, method, link)) for link in LINKS)])
     spread = "one run each"
-    if all(fit.result for fit in cells.repeated(job)):
-        spread = "medians of three runs for the hook, `slow_link` and `adaptive_ddp` below 1,000 Mbit/s, else one run"
-    spread += f"; below 1,000 Mbit/s, plain DDP's time is extended from {cells.SHORT} steps"
+    if any(fit.run > 1 and fit.result for fit in cells.fits(job)):
+        spread = "medians of three runs for `slow_link` and `adaptive_ddp` below 1,000 Mbit/s and for the first row, else one run"
+    spread += f"; below 1,000 Mbit/s, the times of DDP without a hook are extended from {cells.SHORT} optimizer steps"
     return tables.Table([JOBS[job].title, *map(str, LINKS)], body, f"{COMMAND} {job}", HARDWARE, spread)
 
 
@@ -64,3 +67,30 @@ def planned() -> tables.Table:
                 body.append([JOBS[job].title, link, f"`{forecast['choice']}`", *ratios])
     columns = ["job", "link", "choice", "`adaptive_ddp`", "`slow_link`"]
     return tables.Table(columns, body, COMMAND, HARDWARE, "against the times above")
+
+
+def figure() -> Any:
+    """The seconds of each method over the links."""
+    from matplotlib.figure import Figure
+
+    drawn = Figure(figsize=(10, 3.6), layout="constrained")
+    names = ("DDP", "DDP with accumulation", "PowerSGD hook", *ADVISED)
+    styles = (("0.7", "v--"), ("0.45", "^--"), ("0.0", "s--"), ("C1", "D-"), ("C0", "o-"), ("C2", "x-"))
+    ticks = [f"{link.mbit:,}" + (f"\n{link.round_trip} ms" if link.round_trip else "") for link in LINKS]
+    for axes, job in zip(drawn.subplots(1, len(JOBS), sharey=True), JOBS, strict=True):
+        few, many = (cells.cell(job, Method(ALONE, multiple), None) for multiple in _ALONE.values())
+        assert few is not None
+        assert many is not None
+        axes.axhspan(
+            few.seconds, many.seconds, color="0.93", label="one machine, from as many steps to as many samples"
+        )
+        for name, method, (color, style) in zip(names, rows(job).values(), styles, strict=True):
+            seconds = [found and found.seconds for found in (cells.cell(job, method, link) for link in LINKS)]
+            axes.plot(ticks, seconds, style, color=color, label=name)
+        axes.set(title=JOBS[job].title, yscale="log")
+        axes.set_yticks([20, 50, 100, 200, 500, 1000], ["20", "50", "100", "200", "500", "1,000"])
+        axes.spines[["top", "right"]].set_visible(False)
+    drawn.supylabel("seconds of a whole fit", fontsize="medium")
+    drawn.supxlabel("Mbit/s between two machines, and round trip", fontsize="medium")
+    drawn.legend(*axes.get_legend_handles_labels(), loc="outside upper center", ncols=4, frameon=False)
+    return drawn

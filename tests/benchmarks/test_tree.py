@@ -17,7 +17,6 @@ AT_THE_TOP = {
     "hosted",
     "defaults",
     "gpu",
-    "headline",
     "host_time",
     "tables",
     "support",

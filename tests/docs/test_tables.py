@@ -20,7 +20,7 @@ def test_no_table_is_stale(page):
 
 @pytest.mark.parametrize("page", sorted(tables.DOCS.glob("measurements/*.md")), ids=lambda page: page.stem)
 def test_no_measurement_is_typed_into_its_page(page):
-    if page.stem != "index":  # it has a list of pages, and what `make headline` and `make gpu` write
+    if page.stem != "index":  # it has a list of pages, and what `make gpu` writes
         assert "\n|" not in tables.MARKED.sub("", page.read_text())
 
 
