@@ -73,7 +73,8 @@ def test_the_planner_has_the_totals_of_forecasts():
     shapes = {f"layer{k}": (500, 500) for k in range(4)}
     link = dopt.Link(20, 25)
     for candidate in choose(2, shapes, 250, link, 0.1).candidates:
-        told = forecast(candidate.plan, 2, shapes, 250, link, 0.1)
+        evaluate = "auto" if candidate.method == "slow_link" else "consensus"
+        told = forecast(candidate.plan, 2, shapes, 250, link, 0.1, evaluate=evaluate)
         assert candidate.final_bytes == told.mean_bytes
         if candidate.method == "adaptive_ddp":
             # The planner counts the settled codec, which a run takes after four steps in eight bits.
