@@ -52,6 +52,8 @@ class BoundDisplacement(BoundCorrection):
         context: The replica.
     """
 
+    restarts = True
+
     def __init__(self, context: Context) -> None:
         self.context = context
         self.e = zeros(context.lanes)

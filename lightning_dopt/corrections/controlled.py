@@ -92,6 +92,7 @@ class Controlled(RoundCorrection):
 
 class _BoundControlVariate(Controlled):
     slots = frozenset({"parameters", "tracker"})
+    restarts = True
 
     def __init__(self, option: Option, context: Context) -> None:
         super().__init__(context)
@@ -123,7 +124,7 @@ class _BoundControlVariate(Controlled):
             self.check_no_moments(_ADVICE)
             self.per_rate(lane, change.copy_(message)).sub_(self.common[k])
         else:
-            count = int(self.steps) if self.option == "mean" else 1
+            count = max(1, int(self.steps)) if self.option == "mean" else 1
             torch.div(self.seen[k], count, out=change).sub_(self.own[k])
 
     def on_applied(self, slot: str, lane: Lane, sent: Tensor, new: Tensor, steps: int) -> None:

@@ -89,6 +89,7 @@ def check_sums(owner: str, topology: Topology, n: int) -> None:
 
 class _BoundTracking(BoundCorrection):
     slots = frozenset({"gradients"})
+    restarts = True
 
     def __init__(self, form: Form) -> None:
         self.form = form

@@ -127,11 +127,15 @@ class _BoundConducive(BoundCorrection):
     """
 
     slots = frozenset({"tracker"})
+    restarts = True
 
     def __init__(self, fit: int, context: Context) -> None:
         self.fit, self.context = fit, context
         self.trackers: list[list[Lane]] = []
         self.steps = torch.zeros(1, dtype=torch.int64)
+
+    def restart(self) -> None:
+        """Keep the fitted Gaussians. They describe the data, and their gradients cancel over the ranks wherever a chain is."""
 
     def prepare(self, slot: str, lanes: list[Lane]) -> None:
         self.trackers.append(lanes)

@@ -51,6 +51,7 @@ class LocalTracking(Correction):
 
 class _BoundLocalTracking(BoundCorrection):
     slots = frozenset({"tracker"})
+    restarts = True
 
     def __init__(self, context: Context) -> None:
         self.context = context
@@ -69,11 +70,11 @@ class _BoundLocalTracking(BoundCorrection):
 
     def publish(self, slot: str, lane: Lane, message: Tensor) -> None:
         k = index(self.context.lanes, lane)
-        torch.div(self.total[k], int(self.steps), out=message).add_(self.c[k])
+        torch.div(self.total[k], max(1, int(self.steps)), out=message).add_(self.c[k])
 
     def on_applied(self, slot: str, lane: Lane, sent: Tensor, new: Tensor, steps: int) -> None:
         k = index(self.context.lanes, lane)
-        self.c[k].copy_(lane.live).sub_(self.total[k].div_(int(self.steps)))
+        self.c[k].copy_(lane.live).sub_(self.total[k].div_(max(1, int(self.steps))))
         self.total[k].zero_()
         if k == len(self.c) - 1:
             self.steps.zero_()

@@ -85,6 +85,12 @@ class _BoundRobustADMM(BoundCorrection):
         self.begins = torch.zeros(1, dtype=torch.bool)
         """Whether the next step is the first of a round."""
         self.contributes, self.share = True, 1.0
+        # In the continual form the server would need a new message of each client.
+        self.restarts = not options.continual
+
+    def restart(self) -> None:
+        super().restart()
+        self.own, self.target, self.last = self._copy(), self._copy(), self._copy()
 
     def _copy(self) -> list[Tensor]:
         return [lane.live.detach().to(lane.message_dtype, copy=True) for lane in self.context.lanes]

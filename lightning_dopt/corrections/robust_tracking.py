@@ -60,6 +60,7 @@ class RobustTracking(Correction):
 
 class _BoundRobustTracking(BoundCorrection):
     slots = frozenset({"tracker"})
+    restarts = True
 
     def __init__(self, context: Context) -> None:
         self.context = context

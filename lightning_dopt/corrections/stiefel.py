@@ -114,6 +114,7 @@ class Stiefel(Correction):
 
 class _BoundStiefel(BoundCorrection):
     slots = frozenset({"parameters", "gradients"})
+    restarts = True
 
     def __init__(self, part: Stiefel, context: Context) -> None:
         self.method: Method = part.method
@@ -215,6 +216,7 @@ class ConjugateGradient(Correction):
 
 class _BoundConjugateGradient(BoundCorrection):
     slots = frozenset({"tracker"})
+    restarts = True
 
     def __init__(self, part: ConjugateGradient, context: Context) -> None:
         self.parameters = context.parameters

@@ -43,7 +43,8 @@ class SyncRunner:
     @property
     def uses_earlier_weights(self) -> bool:
         """Whether a round mixes the parameters with earlier values: by an anchor, a message in flight or a correction."""
-        is_corrected = any(correction.restarts for lane in self.lanes for correction in lane.corrections)
+        anchored = [lane for lane in self.lanes if lane.anchor is not None]
+        is_corrected = any(correction.restarts for lane in anchored for correction in lane.corrections)
         mixes = self.depends_on_anchor or self.sync.apply.overlaps or is_corrected
         return self.sync.what.slot == "parameters" and mixes
 

@@ -383,9 +383,10 @@ class Run(RunState):
         rounds_before = [runner.rounds for runner in engine.runners]
         self.driver.after_step()
         self.loop.step += 1
-        follows_writes = self.driver.writes.can_restart and self.world_size > 1
+        follows_writes = self.driver.writes.needs_agreement and self.world_size > 1
         has_sent = rounds_before != [runner.rounds for runner in engine.runners]
-        if (follows_writes and has_sent) or self._agreement.is_due_for_unstepped:
+        has_met_all = has_sent and (self.driver.writes.can_restart or engine.waits_for_all(engine.step))
+        if (follows_writes and has_met_all) or self._agreement.is_due_for_unstepped:
             self._agreement.after_round()
 
     # ------------------------------------------------------------------ the mean model

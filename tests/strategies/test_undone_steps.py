@@ -104,9 +104,8 @@ def between_neighbors(world):
 
 
 def test_outer_steps_between_neighbors_start_again_and_what_cannot_is_named(ranks):
-    distance, (relay, reference) = ranks(between_neighbors, 3)[0]
+    distance, (reference,) = ranks(between_neighbors, 3)[0]
     assert distance < 1e-6
-    assert "RelaySum" in relay
     assert "Extragradient" in reference
 
 

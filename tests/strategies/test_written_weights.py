@@ -118,7 +118,15 @@ CORRECTED = {
     "scallion": lambda: plans.scallion(sync_every=4),
     "scafcom": lambda: plans.scafcom(sync_every=4),
     "fish_mask": lambda: plans.fish_mask(0.5, batches=4, sync_every=4),
+    "robust_admm": lambda: plans.robust_admm(4),
+    "k_gt": lambda: plans.k_gt(sync_every=4),
+    "exact_diffusion": plans.exact_diffusion,
+    "extra": plans.extra,
+    "gradient_tracking": plans.gradient_tracking,
+    "robust_tracking": plans.robust_tracking,
+    "relay_sgd": lambda: plans.relay_sgd(dopt.topology.Chain()),
 }
+BETWEEN_NEIGHBORS = ["k_gt", "exact_diffusion", "extra", "gradient_tracking", "robust_tracking", "relay_sgd"]
 
 
 class HasNothingLeftToLearn(RollsBack):
@@ -151,7 +159,7 @@ def corrected_errors(world, name):
 
 @pytest.mark.parametrize("name", CORRECTED)
 def test_corrections_forget_the_steps_before_a_rollback(name, ranks):
-    for found in ranks(corrected_errors, 2, name):
+    for found in ranks(corrected_errors, 4 if name in BETWEEN_NEIGHBORS else 2, name):
         assert max(found) < 1e-6, found
 
 

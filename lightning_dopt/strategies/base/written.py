@@ -4,6 +4,9 @@ A rank that finds a write stops merging rounds into its weights, and sends no ch
 between two steps. Then all drop the messages in flight, and the next round of each sync is a plain average, from which anchors,
 outer optimizers and error memories start again.
 
+Corrections begin again on a rank as soon as it has found the write. Their states sum to zero over the ranks, so all ranks do that
+once more in the agreement.
+
 State that a replica can forget by itself needs no agreement; :mod:`lightning_dopt.engine.rollbacks` watches for that.
 """
 
@@ -14,6 +17,7 @@ from functools import partial
 from typing import Any, Literal
 
 import torch
+from torch import Tensor
 from torch.optim import Optimizer
 from typing_extensions import override
 
@@ -58,11 +62,17 @@ class WrittenWeights(Writes):
         is_own_state = has_whole_weights and all(lane.can_renew_alone for lane in lanes)
         self._renewed_alone = on_write == "agree" and not ranks_synchronize and is_own_state
         """Whether each rank forgets the weights without an agreement, which neighbors would reach too late."""
-        self._obstacle = next(_keepers_of_weights(engine, self.can_restart), None)
+        has_corrections = not remembers and on_write == "agree" and any(each.restarts for each in engine.corrections)
+        self.needs_agreement = self.can_restart or has_corrections
+        """Whether ranks must tell each other of a write."""
+        relays = (runner for runner in engine.runners if isinstance(runner.sync.combine, RelaySum))
+        self._relays = lanes_of(relays) if on_write == "agree" else []
+        """The lanes that forward the weights of earlier steps."""
+        self._obstacle = next(_keepers_of_weights(engine, self.needs_agreement, bool(self._relays)), None)
         """Names the part of the plan that would mix written weights with earlier ones, if there is one."""
         if self._obstacle is None and remembers and not (self.can_restart or self._renewed_alone):
             self._obstacle = "a plan in which ranks do not wait for each other"
-        self.active = on_write == "note" or remembers or self._obstacle is not None
+        self.active = on_write == "note" or remembers or has_corrections or bool(self._relays or self._obstacle)
         """Whether the weights are watched."""
         syncs_after_update = all(runner.sync.apply.order == "atc" for runner in engine.runners)
         self.plan_acts_last = syncs_after_update and not engine.corrections
@@ -89,8 +99,8 @@ class WrittenWeights(Writes):
         self._recall_write()
         if not self._compares_after_backward:
             self._begin_step()
-            if not self.engine.begun:
-                # Syncs run before this forward pass.
+            # Syncs may run before this forward pass. After a round, a correction may put back weights that it has kept.
+            if not self.engine.begun or (self.engine.corrections and self.engine.communicates(self.engine.step)):
                 self.protect()
         elif not self.has_begun and not self.engine.step:
             self.synced()
@@ -127,9 +137,11 @@ class WrittenWeights(Writes):
         if not self.active or self._in_step or self._is_still_written is not None:
             return
         self._recall_write()
+        earlier, self.written = self.written, False
         super().compare()
-        if self.can_restart and self.engine.corrections and self.written is not False:
-            _later.read(torch.as_tensor(self.written), partial(self._restart_corrections, self._restarts))
+        if self.written is not False:
+            self._forget_alone(torch.as_tensor(self.written))
+        self.written = earlier | self.written
         if self._obstacle is not None and self.on_write != "note":
             self.warn(self._obstacle, "load them before fit, or use DiLoCoStrategy")
 
@@ -148,8 +160,16 @@ class WrittenWeights(Writes):
 
     # ------------------------------------------------------------------ after a write
 
+    def _forget_alone(self, written: Tensor) -> None:
+        """Keep relays and corrections from acting on undone steps, without waiting for the device."""
+        for lane in self._relays:
+            for kept in lane.channel.state.combine.values():
+                kept.masked_fill_(written.to(kept.device), 0)
+        if self.needs_agreement and self.engine.corrections:
+            _later.read(written, partial(self._restart_corrections, self._restarts))
+
     def _restart_corrections(self, restarts: int, written: list[float]) -> None:
-        """Keep the corrections from acting on undone steps until the agreement. After it, no rank may change them alone."""
+        # After the agreement, no rank may change them alone.
         if written[0] and restarts == self._restarts:
             restart_each(self.engine.corrections)
 
@@ -163,13 +183,12 @@ class WrittenWeights(Writes):
         if self._renewed_alone and self._obstacle is None and self.was_written():
             self.engine.renew()
             self.forget()
-        if not (self.can_restart and self.was_written()):
-            return
-        if self.engine.world.size == 1:
+        if self.needs_agreement and self.engine.world.size == 1 and self.was_written():
             # There is no other rank to agree with.
             self.restart()
-            return
-        self._mark(True)
+        elif self.can_restart and self.was_written():
+            restart_each(self.engine.corrections)
+            self._mark(True)
 
     def _mark(self, overwritten: bool) -> None:
         for runner in self.engine.runners:
@@ -200,11 +219,12 @@ class WrittenWeights(Writes):
         self.engine.run(self.engine.restart())
         self._restarts += 1
         self.forget()
-        if self.can_restart and not self._told:
+        if self.needs_agreement and not self._told:
             self._told = True
+            effect = "one round is an uncompressed average, and outer momentum starts again"
             rank_zero_info(
-                f"step {self.engine.step}: weights were written outside the optimizer. After each such write, one round is an "
-                "uncompressed average, and outer momentum starts again"
+                f"step {self.engine.step}: weights were written outside the optimizer. After each such write, "
+                + (effect if self.can_restart else "the plan's corrections start again")
             )
 
     def warn(self, obstacle: str, advice: str) -> None:
@@ -221,7 +241,7 @@ class WrittenWeights(Writes):
             )
 
 
-def _keepers_of_weights(engine: Engine, can_restart: bool) -> Iterator[str]:
+def _keepers_of_weights(engine: Engine, can_restart: bool, clears_relays: bool) -> Iterator[str]:
     """Yield the components that keep earlier weights, or quantities derived from them, and cannot forget them."""
     for correction, bound in zip(engine.plan.corrections, engine.corrections, strict=True):
         # A mask takes the weights that it holds still from each step.
@@ -229,7 +249,7 @@ def _keepers_of_weights(engine: Engine, can_restart: bool) -> Iterator[str]:
         if keeps and not (bound.restarts and can_restart):
             yield repr(correction)
     for sync in engine.plan:
-        if isinstance(sync.combine, RelaySum):
+        if isinstance(sync.combine, RelaySum) and not clears_relays:
             yield repr(sync.combine)
 
 
