@@ -26,7 +26,7 @@ from lightning_dopt.comm.point_to_point import PointToPoint
 from lightning_dopt.comm.rank_zero import RankZeroCollective
 from lightning_dopt.comm.threads import batch_threads
 from lightning_dopt.comm.waits import Waiting
-from lightning_dopt.comm.world import Pending, SyncError
+from lightning_dopt.comm.world import Comm, Pending, SyncError
 from lightning_dopt.errors import RefusalError
 
 # torch 2.14 renamed this function.
@@ -397,6 +397,16 @@ class ProcessGroupWorld(PointToPoint):
         return self._gather(payload, label)
 
     @override
+    def all_gather_into(self, out: Tensor, payload: Tensor, label: str) -> Comm[None]:
+        is_filled = len(out) == self.size * len(payload) and not (self._via_rank_zero or self._partial)
+        # Gloo gathers into a buffer of its own anyway.
+        if on_host(payload) or self._by_host(payload) or not is_filled:
+            yield from super().all_gather_into(out, payload, label)
+            return
+        self._count_in_ring(label, all_gather_bytes(payload.nbytes, self.size), False, latencies=self.size - 1)
+        yield self._gather(payload, label, out.view(self.size, -1))
+
+    @override
     def broadcast(self, tensor: Tensor, label: str) -> Pending:
         is_last = self.rank == self.size - 1
         self._count_in_ring(label, 0 if is_last else tensor.nbytes, overhead=True)
@@ -446,8 +456,8 @@ class ProcessGroupWorld(PointToPoint):
 
         return PendingCopy(self.gather_messages(to_host(payload), label, boxes), back)
 
-    def _gather(self, payload: Tensor, label: str) -> Pending:
-        out = torch.empty((self.size, *payload.shape), dtype=payload.dtype, device=payload.device)
+    def _gather(self, payload: Tensor, label: str, given: Tensor | None = None) -> Pending:
+        out = payload.new_empty(self.size, *payload.shape) if given is None else given
         if self.size == 1:
             out.copy_(payload.unsqueeze(0))
 

@@ -253,6 +253,11 @@ class World(ABC):
     def all_gather(self, payload: Tensor, label: str) -> Pending:
         """Gather ``payload`` from all ranks (1-D, equal sizes). Result: shape (size, len(payload))."""
 
+    def all_gather_into(self, out: Tensor, payload: Tensor, label: str) -> Comm[None]:
+        """Fill a vector with the payloads of all ranks, and drop what does not fit. ``payload`` may be its own part of it."""
+        shares = yield self.all_gather(payload, label)
+        out.copy_(shares.view(-1)[: len(out)])
+
     def broadcast(self, tensor: Tensor, label: str) -> Pending:
         """Give all ranks of a site the ``tensor`` of its first, in place. Counts as overhead."""
         raise NotImplementedError(f"{type(self).__name__} has no sites")

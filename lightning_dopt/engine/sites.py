@@ -138,13 +138,13 @@ class SiteChannel(Channel):
         if wire.own is not None and flight.own is not None:
             # One gather for both keeps the number of hops.
             both = yield self.inside.all_gather(torch.cat([mean, flight.own]), label)
-            shares = both[:, :length].contiguous()
+            message.copy_(both[:, :length].flatten()[: len(message)])
             wire.own.copy_(both[:, length:].flatten()[: len(message)])
         else:
-            shares = yield self.inside.all_gather(mean, label)
+            yield from self.inside.all_gather_into(message, mean, label)
         # `mean` may be one of these buffers, so they are free only after the gather.
         self.between.buffers.give_back(flight)
-        return message.copy_(shares.view(-1)[: len(message)])
+        return message
 
     @property
     @override

@@ -150,7 +150,7 @@ def test_the_rungs_cost_a_gpu_no_more_memory_traffic_than_compressed_ddp(device)
         rows = device.run(advised.figures, 4, DEVICE, name, 256, 2)
         return max(row["memory traffic for each weight and step"] for row in rows)
 
-    assert 50 < traffic("adaptive_ddp") < 1.01 * traffic("compressed_ddp")
+    assert 50 < traffic("adaptive_ddp") < min(86, 1.01 * traffic("compressed_ddp"))
     assert 50 < traffic("rank 4 with TF32") <= 110
 
 
