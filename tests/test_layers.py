@@ -49,14 +49,14 @@ EXTENSIONS = {
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
 CEILINGS = {
-    "core": 44_690,
+    "core": 44_730,
     "hosted runs": 16_560,
     "tools": 14_030,
-    "split models": 10_725,
-    "command": 9_925,
+    "split models": 10_715,
+    "command": 9_915,
     "other research": 8_370,
-    "other loops": 2_875,
-    "lists of names": 685,
+    "other loops": 2_860,
+    "lists of names": 680,
 }
 """The most lines of code in each part; docstrings and comments are free. To raise one, lower another."""
 ALL_LINES = 107_860

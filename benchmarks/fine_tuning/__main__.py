@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import os
 import warnings
 from collections.abc import Callable
 from functools import partial
@@ -36,6 +37,8 @@ def main() -> None:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     warnings.simplefilter("ignore")
+    # In a forked process, the threads that load weights can find torch's thread pool invalid.
+    os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
     # These fork, which torch refuses once this process has run a backward pass.
     for name, strategy in itertools.product(FURTHER, STRATEGIES):
         if name in chosen:

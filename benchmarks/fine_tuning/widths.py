@@ -1,7 +1,7 @@
 """``python -m benchmarks.fine_tuning.widths``: does the gain of the outer step from random weights last with the width?
 
 Each method moves its learning rate in factors of two on a seed that is not reported, until both neighbors are worse.
-Runs that ``docs/_data/results/widths.json`` holds are not repeated.
+It takes about two hours on one slow core. Runs that ``docs/_data/results/widths.json`` holds are not repeated.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ RESULTS = tables.RESULTS / "widths.json"
 FIRST_RATES = {64: 4e-3, 192: 2e-3, 384: 1e-3}
 """The learning rate at which the search begins, by width."""
 METHODS = {"DDP": PLANS["ddp"], "`slow_link`": PLANS["short rounds"]}
-STEPS = 200
+STEPS = 2000
 TUNING_SEED = 0
 SEEDS = (1, 2)
 

@@ -7,7 +7,7 @@ from statistics import fmean, median
 from typing import NamedTuple
 
 from benchmarks import tables
-from benchmarks.stopwatch.fit import ACCUMULATED, ALONE, HOOK, Method
+from benchmarks.stopwatch.fit import ACCUMULATED, ALONE, ALONE_WITH_RULE, HOOK, Method
 from benchmarks.stopwatch.jobs import JOBS
 from benchmarks.support import whole_runs
 
@@ -121,6 +121,7 @@ def fits(job: str) -> Iterator[Fit]:
     """Yield the fits of a job, the most telling first. Each must have run before the next is asked for."""
     yield Fit(job, Method(ALONE))
     yield Fit(job, Method(ALONE, 2))
+    yield Fit(job, Method(ALONE_WITH_RULE))
     yield Fit(job, DDP, FAST)
     for name in ADVISED[:2]:
         yield from (Fit(job, Method(name), link) for link in LINKS)

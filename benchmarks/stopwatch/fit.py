@@ -21,6 +21,8 @@ import lightning_dopt  # noqa: F401
 from benchmarks.stopwatch.jobs import HELD_OUT, JOBS, Job
 
 ALONE = "one"
+ALONE_WITH_RULE = "one with slow_link"
+"""One machine that takes our outer step too."""
 HOOK = "hook"
 ACCUMULATED = "accumulated"
 _ONE_BUCKET = 10_000
@@ -31,8 +33,8 @@ class Method(NamedTuple):
     """A row of the table.
 
     Attributes:
-        name: A strategy, :data:`ALONE`, :data:`HOOK` or :data:`ACCUMULATED`.
-        setting: For these three: the multiple of the batches, the rank, and the batches of an optimizer step.
+        name: A strategy, :data:`ALONE_WITH_RULE`, :data:`ALONE`, :data:`HOOK` or :data:`ACCUMULATED`.
+        setting: For the last three: the multiple of the batches, the rank, and the batches of an optimizer step.
     """
 
     name: str
@@ -110,7 +112,7 @@ class Stopwatch(Callback):
 def _strategy(method: Method) -> Any:
     if method.name == HOOK:
         return DDPStrategy(bucket_cap_mb=_ONE_BUCKET)
-    return {ALONE: "auto", ACCUMULATED: "ddp"}.get(method.name, method.name)
+    return {ALONE: "auto", ALONE_WITH_RULE: "slow_link", ACCUMULATED: "ddp"}.get(method.name, method.name)
 
 
 def timed_fit(job: Job, method: Method, folder: Path, max_steps: int = -1) -> dict[str, Any] | None:
@@ -121,7 +123,7 @@ def timed_fit(job: Job, method: Method, folder: Path, max_steps: int = -1) -> di
     module = Module(job, job.rate * math.sqrt(method.accumulated))
     training = DataLoader(data.training, job.batch_size, shuffle=True, collate_fn=list)
     held_out = DataLoader(data.held_out[:HELD_OUT], 125, collate_fn=list)
-    is_alone = method.name == ALONE
+    is_alone = method.name in (ALONE, ALONE_WITH_RULE)
     trainer = Trainer(
         accelerator="cpu",
         strategy=_strategy(method),

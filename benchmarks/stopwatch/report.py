@@ -8,14 +8,18 @@ from typing import Any
 from benchmarks import tables
 from benchmarks.stopwatch import cells, forecasts
 from benchmarks.stopwatch.cells import ADVISED, DDP, LINKS, Cell
-from benchmarks.stopwatch.fit import ACCUMULATED, ALONE, HOOK, Method
+from benchmarks.stopwatch.fit import ACCUMULATED, ALONE, ALONE_WITH_RULE, HOOK, Method
 from benchmarks.stopwatch.jobs import JOBS
 from benchmarks.support import whole_runs
 
 COMMAND = "python -m benchmarks.stopwatch"
 HARDWARE = "two emulated machines, each with one core of an AMD EPYC (Zen 5)"
 IMAGE = tables.DOCS / "images" / "stopwatch.png"
-_ALONE = {"one machine, as many steps": 1, "one machine, as many samples": 2}
+_ALONE = {
+    "one machine, as many steps": Method(ALONE),
+    'one machine with `"slow_link"`, as many steps': Method(ALONE_WITH_RULE),
+    "one machine, as many samples": Method(ALONE, 2),
+}
 
 
 def rows(job: str) -> dict[str, Method]:
@@ -39,8 +43,8 @@ def _text(cell: Cell | None) -> str:
 def times(job: str) -> tables.Table:
     """The seconds, the held-out loss and the accuracy of each method on each link."""
     body: list[list[object]] = []
-    for title, multiple in _ALONE.items():
-        body.append([title, *[_text(cells.cell(job, Method(ALONE, multiple), None))] * len(LINKS)])
+    for title, method in _ALONE.items():
+        body.append([title, *[_text(cells.cell(job, method, None))] * len(LINKS)])
     for title, method in rows(job).items():
         body.append([title, *(_text(cells.cell(job, method, link)) for link in LINKS)])
     spread = "one run each"
@@ -78,7 +82,7 @@ def figure() -> Any:
     styles = (("0.7", "v--"), ("0.45", "^--"), ("0.0", "s--"), ("C1", "D-"), ("C0", "o-"), ("C2", "x-"))
     ticks = [f"{link.mbit:,}" + (f"\n{link.round_trip} ms" if link.round_trip else "") for link in LINKS]
     for axes, job in zip(drawn.subplots(1, len(JOBS), sharey=True), JOBS, strict=True):
-        few, many = (cells.cell(job, Method(ALONE, multiple), None) for multiple in _ALONE.values())
+        few, many = (cells.cell(job, Method(ALONE, multiple), None) for multiple in (1, 2))
         assert few is not None
         assert many is not None
         axes.axhspan(

@@ -12,7 +12,8 @@ So a change that repeats in every round moves the shared model by *gain* times i
 Orthogonalizing shortens the leading directions of a change, along which a fine-tune still has far to go. So while a matrix
 moves little, only a share of its change is orthogonalized, and no direction gets shorter than under plain averaging::
 
-    share = max(1 - KEPT / gain, rounds so far * largest element in a row of the change / FAR), at most 1
+    distance = rounds so far * largest element in a row of the change / FAR
+    share    = (1 - KEPT / gain) + distance, between 0 and 1
 
 Embedding tables take the plain mean of the changes, without momentum. Their inner steps are longer instead, see
 :mod:`lightning_dopt.engine.table_steps`.
@@ -21,6 +22,8 @@ A long round would leave most steps without this treatment. Each replica then al
 in a round, and its message is not orthogonalized again::
 
     own weights = earlier own weights - own_gain * orthogonalized(earlier own weights - own weights)
+
+Their share is the larger of the two terms. With the sum, a fine-tune of BERT-Tiny ends 7 % above DDP's loss under gossip.
 
 All that depends on a replica's optimizer, on norms or on matrix products happens before the message leaves.
 The shared model therefore stays equal on different hardware.
@@ -176,7 +179,8 @@ class BoundedNesterov(Nesterov):
                     continue
                 gains = self._bounded(gain, stack, role, room)
                 if names[0] in orthogonalized:
-                    shares.update(zip(names, _shares(stack, gains, rounds, most_share).unbind(), strict=True))
+                    of_stack = _distances(stack, rounds).add_(_spare_shares(gains)).clamp_(0.0, most_share)
+                    shares.update(zip(names, of_stack.unbind(), strict=True))
                 stack.mul_(gains * scale)
         _orthogonalize(changes, orthogonalized, sender, shares)
 
@@ -229,7 +233,8 @@ class BoundedNesterov(Nesterov):
         if orthogonalizes and sender.suits_fine_tunes:
             # A round has at least two own steps.
             taken = step / max(self.round_steps, period / 2)
-            make_each_isotropic(changes, _shares(changes, gains, taken, most_share), project=role == "head")
+            shares = _distances(changes, taken).clamp_(min=_spare_shares(gains)).clamp_(max=most_share)
+            make_each_isotropic(changes, shares, project=role == "head")
         changes.view(len(names), -1).mul_(gains[:, None])
 
     def _first_gain(self, name: str, sender: Sender) -> float:
@@ -353,18 +358,20 @@ def _is_free_matrix(name: str, change: Tensor, sender: Sender) -> bool:
     return change.dim() > 1 and change.numel() > 0 and name not in sender.masked and sender.role(name) != "table"
 
 
-def _shares(changes: Tensor, gains: Tensor | float, rounds: float, most: float) -> Tensor:
-    """Return the share to orthogonalize for each matrix of a stack. They stay on its device, so that the host does not wait.
+def _distances(changes: Tensor, rounds: float) -> Tensor:
+    """Return how far each matrix of a stack has moved, in units of :data:`FAR`. The host does not wait for the result.
 
-    The distance is that of all rounds at the present pace, which needs no state. The mean over the rows ignores the few large
+    It is the distance of all rounds at the present pace, which needs no state. The mean over the rows ignores the few large
     elements that rounding to 16 bits leaves.
     """
-    pace = torch.linalg.vector_norm(changes.flatten(2), math.inf, dim=2).mean(1)
-    of_gain = 1.0 - KEPT / gains
-    if isinstance(of_gain, Tensor):
-        of_gain = of_gain.view(-1)
-    shares: Tensor = pace.mul_(rounds / FAR).clamp_(min=of_gain).clamp_(max=most)
-    return shares
+    pace: Tensor = torch.linalg.vector_norm(changes.flatten(2), math.inf, dim=2).mean(1)
+    return pace.mul_(rounds / FAR)
+
+
+def _spare_shares(gains: Tensor | float) -> Tensor | float:
+    """Return the share of each amplified change that exceeds :data:`KEPT` times the change."""
+    shares = 1.0 - KEPT / gains
+    return shares.view(-1) if isinstance(shares, Tensor) else shares
 
 
 def _orthogonalize(

@@ -70,6 +70,16 @@ def test_weights_that_move_far_are_orthogonalized_in_full():
     torch.testing.assert_close(found, change * 7 / 3)
 
 
+def test_the_distance_adds_to_the_share_of_a_message_before_it_exceeds_it():
+    change = lopsided(16, 24, 2e-4)
+    distance = 16 * float(change.abs().amax(1).mean()) / 0.04
+    spare = 1 - 1.2 / (7 / 3)
+    assert 0.05 < distance < spare
+    found = shaped({"w": change}, Sender("adam"), 16)["w"]
+    make_isotropic([change], spare + distance)
+    torch.testing.assert_close(found, change * 7 / 3, rtol=1e-4, atol=1e-9)
+
+
 def test_earlier_runs_shorten_the_leading_direction():
     change = lopsided(16, 24, 1e-5)
     assert gains(change, shaped({"w": change}, Sender("adam", suits_fine_tunes=False), 16)["w"])[0] < 0.95
