@@ -25,13 +25,23 @@ CASES: dict[str, dict[str, Any]] = {
     "four ranks": {"rung": Rung(2, 4), "ranks": 4},
     "different data": {"rung": Rung(2, 4), "difference": 3.0},
     "a table": {"rung": Rung(2, 4), "ranks": 4, "roles": {"layer": "table"}},
+    "a fine-tune": {"rung": Rung(2, 4), "is_fine_tune": True},
+    "a fine-tune in long rounds": {"rung": Rung(8, 4), "is_fine_tune": True},
 }
 
 
 def distances(
-    rung: Rung, optimizer: Any = torch.optim.Adam, ranks: int = 2, difference: float = 0.0, roles: Any = None
+    rung: Rung,
+    optimizer: Any = torch.optim.Adam,
+    ranks: int = 2,
+    difference: float = 0.0,
+    roles: Any = None,
+    is_fine_tune: bool = False,
 ) -> dict[str, float]:
-    """Return how far each tensor moves. The gradients do not depend on the weights, so rounding errors do not grow."""
+    """Return how far each tensor moves. The gradients do not depend on the weights, so rounding errors do not grow.
+
+    A fine-tune has a small rate and one leading direction, so that the share which is orthogonalized shows in the distance.
+    """
     generator = torch.Generator().manual_seed(0)
 
     def draw() -> Replica:
@@ -39,13 +49,16 @@ def distances(
 
     start, common = draw(), draw()
     own = [draw() for _ in range(ranks)]
+    lr = 1e-4 if is_fine_tune else 1e-3
+    if is_fine_tune:
+        common["layer"] = common["layer"][:, :1].sign() * common["layer"][:1].sign()
 
     def backward(rank: int, replica: Replica, step: int) -> None:
         for name, noise in draw().items():
             replica[name].grad = common[name] + difference * own[rank][name] + 2 * noise
 
     plan = dopt.plans.slow_link(**rung.options, outer=dopt.outer.BoundedNesterov(roles=roles))
-    run = dopt.Simulation(plan, ranks, lambda _: start, backward, lambda weights: optimizer(weights, lr=1e-3))
+    run = dopt.Simulation(plan, ranks, lambda _: start, backward, lambda weights: optimizer(weights, lr=lr))
     run.run(STEPS).finish()
     return {name: float((run.stacked(name).mean(0) - start[name]).norm()) for name in SHAPES}
 

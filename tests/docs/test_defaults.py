@@ -9,7 +9,7 @@ from benchmarks import tables
 from benchmarks.defaults import __main__ as command
 from benchmarks.defaults import fingerprint
 from benchmarks.defaults.catalog import BENCHMARKS, Benchmark
-from lightning_dopt.outer import BoundedNesterov
+from lightning_dopt.outer import BoundedNesterov, bounded
 
 
 @pytest.mark.slow
@@ -26,6 +26,13 @@ def test_a_change_of_the_code_is_noticed(monkeypatch):
     changed = fingerprint.differences(tables.stored("defaults")["fingerprint"], fingerprint.take())
     assert "long rounds in one bit, layer" in changed
     assert "short rounds, layer" not in changed
+
+
+@pytest.mark.slow
+def test_a_change_of_the_orthogonalized_share_is_noticed(monkeypatch):
+    monkeypatch.setattr(bounded, "FAR", 2 * bounded.FAR)
+    changed = fingerprint.differences(tables.stored("defaults")["fingerprint"], fingerprint.take())
+    assert "a fine-tune, layer" in changed
 
 
 def test_the_command_covers_the_tables_that_name_the_default_and_a_loss():
