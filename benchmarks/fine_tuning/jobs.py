@@ -117,4 +117,4 @@ FURTHER = {
     ),
     "four_ranks": Job("ResNet-18 on CIFAR-10, AdamW, four ranks", models.ResNet, models.images, 5e-5, 128, 8, ranks=4),
 }
-"""These were written down before any was run, and had no part in it."""
+"""These were written down before any was run. DistilBERT has since decided between two variants of the rule."""

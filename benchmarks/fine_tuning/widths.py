@@ -1,7 +1,7 @@
 """``python -m benchmarks.fine_tuning.widths``: does the gain of the outer step from random weights last with the width?
 
 Each method moves its learning rate in factors of two on a seed that is not reported, until both neighbors are worse.
-It takes about two hours on one slow core. Runs that ``docs/_data/results/widths.json`` holds are not repeated.
+It takes about an hour on one core. Runs that ``docs/_data/results/widths.json`` holds are not repeated.
 """
 
 from __future__ import annotations

@@ -193,7 +193,7 @@ _SHORT_SOURCES = functools.partial(_python_sources, 32)
 
 JOBS = {
     "small_gpt": Job("a two-layer GPT", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 3e-3, seeds=3),
-    "vit": Job("a small ViT, CIFAR-10", _vit, cifar, 16, 300, 1.5e-3, seeds=3, unseen=True),
+    "vit": Job("a small ViT, CIFAR-10", _vit, cifar, 16, 300, 1.5e-3, seeds=3),
     "sgd": Job("a ConvNet with SGD", _convnet, cifar, 16, 300, 2.5e-2, seeds=3, optimizer="sgd"),
     "non_iid": Job("a ConvNet, five classes a rank", _convnet, cifar, 16, 300, 3e-3, seeds=3, sorted_by_target=True),
     "muon": Job("the two-layer GPT with Muon", _SMALL_GPT, _SHORT_SOURCES, 4, 600, 6e-3, optimizer="muon"),

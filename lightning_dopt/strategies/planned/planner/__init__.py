@@ -45,7 +45,7 @@ The rule
 * **The choice** rests on three estimates of the time to DDP's loss: the shortest, the likely and the longest. The method with
   the lowest geometric mean of them wins, so an uncertain gain counts less. DDP is kept unless another method gains 10 %. After
   DDP, ``slow_link`` has the same preference where it may save steps: from random weights, with up to eight replicas and rounds
-  of up to 16 steps. The planner does not know that this gain fades with the width. Next, ``slow_link``, ``adaptive_ddp`` and
+  of up to 16 steps. The planner does not know that a short run may lack this gain. Next, ``slow_link``, ``adaptive_ddp`` and
   ``compressed_ddp`` have that preference over the other methods. ``max_loss=0.01`` leaves out methods with a likely loss above
   1 %; ``prefer="loss"`` takes the lowest loss among those that hardly wait.
 * **Memory** is that of weights, gradients, Adam and the method, in float32 unless ``--dtype`` says otherwise. From numbers,
