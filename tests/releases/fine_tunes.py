@@ -1,4 +1,4 @@
-"""Runs of 0.7.0 that new runs treat differently: adapters, signs under SGD, and the orthogonalized share in long rounds."""
+"""Runs that 0.7.0 and 0.8.0 treat differently: adapters, signs under SGD, and the orthogonalized share in long rounds."""
 
 import json
 from collections import OrderedDict
@@ -16,8 +16,9 @@ from tests.releases.servers import ADAM, with_trainer
 from tests.releases.two_nodes import with_attach
 from tests.support.trainer_tools import Regressor
 
-FILE = FROZEN / "0.7.0" / "fine_tunes.zip"
-FILE_OF_SITES = FROZEN / "sites" / "0.7.0_fine_tunes.zip"
+RELEASES = ("0.7.0", "0.8.0")
+FILES = {release: FROZEN / release / "fine_tunes.zip" for release in RELEASES}
+FILES_OF_SITES = {release: FROZEN / "sites" / f"{release}_fine_tunes.zip" for release in RELEASES}
 
 
 def adapters():

@@ -1,4 +1,7 @@
-"""Runs of 0.7.0 on several nodes: the names that it has added, and rounds that tell latency from bandwidth."""
+"""Runs on several nodes: the names that 0.7.0 has added, and rounds that tell latency from bandwidth.
+
+In those of 0.8.0, the devices of a node divide the codec and the outer step.
+"""
 
 from functools import partial
 
@@ -9,7 +12,7 @@ from tests.releases.servers import ADAM, ByHand, WithTables, with_trainer
 from tests.releases.shares import FAR, behind
 from tests.releases.two_nodes import with_attach
 
-FILE = FROZEN / "0.7.0" / "new_names.zip"
+FILES = {release: FROZEN / release / "new_names.zip" for release in ("0.7.0", "0.8.0")}
 
 
 def adaptive(**options):

@@ -18,13 +18,17 @@ from tests.releases.archives import freeze
 
 
 def main():
-    for module in (two_nodes, low_rank, servers, shards, shares, new_names, readers, fine_tunes):
+    for module in (two_nodes, low_rank, servers, shards, shares):
         freeze(module.FILE, module.files)
-    freeze(fine_tunes.FILE_OF_SITES, fine_tunes.files_of_sites)
+    for module in (new_names, fine_tunes, compared):
+        for file in module.FILES.values():
+            freeze(file, module.files)
+    for release, file in readers.FILES.items():
+        freeze(file, partial(readers.files, names=readers.NAMES[release]))
+    for file in fine_tunes.FILES_OF_SITES.values():
+        freeze(file, fine_tunes.files_of_sites)
     freeze(low_rank.FILE_OF_SVD, partial(low_rank.files, methods=low_rank.WITH_SVD, init="svd"))
     for file in low_rank.FILES_OF_DIAGONAL.values():
         freeze(file, partial(low_rank.files, methods=["diagonal"]))
     freeze(settled.FILE_OF_0_6, settled.files)
     freeze(settled.FILE_OF_0_7, partial(settled.files, names=settled.NEW_IN_0_7))
-    for file in compared.FILES.values():
-        freeze(file, compared.files)

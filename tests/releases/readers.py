@@ -1,4 +1,4 @@
-"""Runs of the recipes of 0.7.0, saved within an epoch. Most have inputs that a new run reads differently."""
+"""Runs of the recipes, saved within an epoch. Most have inputs that 0.7.0 and 0.8.0 read differently."""
 
 import json
 import os
@@ -18,7 +18,7 @@ from tests.support.image_folders import encoded_images, write_tar
 from tests.support.tiny_lm import tokenizer, transformers
 from tests.support.trainer_tools import flat, on_ranks, trainer
 
-FILE = FROZEN / "0.7.0" / "readers.zip"
+FILES = {release: FROZEN / release / "readers.zip" for release in ("0.7.0", "0.8.0")}
 IMAGES = {
     "plain": "set",
     "lists": "set/images",
@@ -31,6 +31,9 @@ IMAGES = {
 CHATS = {"prompts": "set", "source": "set"}
 LABELED = {"columns": "set", "delta": "set/*/*.parquet"}
 RUNS = IMAGES | CHATS | LABELED
+REFUSED = ("columns", "delta")
+"""The inputs on which 0.8.0 begins no run."""
+NAMES = {"0.7.0": list(RUNS), "0.8.0": [name for name in RUNS if name not in REFUSED]}
 SAVED, STEPS = 1, 3
 
 
@@ -130,12 +133,12 @@ def fit(name, resume):
     }
 
 
-def train(folder, resume):
+def train(folder, names, resume):
     """Return for each rank the result of each run."""
 
     def job(rank):
         results = {}
-        for name in RUNS:
+        for name in names:
             os.chdir(Path(folder, name))
             results[name] = fit(name, resume)
         return results
@@ -150,12 +153,12 @@ def _relative(value, folder):
     return value.replace(str(folder), "..") if isinstance(value, str) else value
 
 
-def files(folder):
+def files(folder, names):
     write_images(folder)
     write_texts(folder)
     write_model(folder / "model")
-    results = train(folder, resume=False)
-    for name in CHATS | LABELED:
+    results = train(folder, names, resume=False)
+    for name in (CHATS | LABELED).keys() & names:
         file = folder / name / "run/saved.ckpt"
         torch.save(_relative(torch.load(file), folder), file)
     stored = contents(folder, "model/*", "*/set/**/*", "*/set.tar", "*/run/saved.ckpt")

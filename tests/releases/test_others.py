@@ -19,6 +19,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.filterwarnings("i
 LOW_RANK = [pytest.param(low_rank.FILE, method, {}, id=method) for method in low_rank.METHODS]
 LOW_RANK += [pytest.param(low_rank.FILE_OF_SVD, name, {"init": "svd"}, id=f"{name}-svd") for name in low_rank.WITH_SVD]
 LOW_RANK += [pytest.param(file, "diagonal", {}, id=f"diagonal-{v}") for v, file in low_rank.FILES_OF_DIAGONAL.items()]
+ON_SEVERAL_NODES = [pytest.param(runs, runs.FILE, id=runs.FILE.parent.name) for runs in (two_nodes, servers, shares)]
+ON_SEVERAL_NODES += [pytest.param(new_names, file, id=v) for v, file in new_names.FILES.items()]
+ON_SEVERAL_NODES += [pytest.param(fine_tunes, file, id=f"fine-tunes-{v}") for v, file in fine_tunes.FILES.items()]
 BY_PROCESSOR = {"pooled_bf16": 2e-4, "attach_fast_gossip": 2e-4}
 """Wider tolerances. Rounding to few bits enlarges the differences between processors: a release's own code is 9e-5 off."""
 
@@ -47,13 +50,9 @@ def test_low_rank_models_load_export_and_resume(task, file, method, options, tmp
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    "release",
-    [two_nodes, servers, shares, new_names, fine_tunes],
-    ids=["0.4.0", "0.5.0", "0.6.0", "0.7.0", "fine-tunes"],
-)
-def test_runs_on_several_nodes_end_at_the_weights_of_their_release(release, tmp_path):
-    zipfile.ZipFile(release.FILE).extractall(tmp_path)
+@pytest.mark.parametrize(("release", "file"), ON_SEVERAL_NODES)
+def test_runs_on_several_nodes_end_at_the_weights_of_their_release(release, file, tmp_path):
+    zipfile.ZipFile(file).extractall(tmp_path)
     expected = json.loads((tmp_path / "weights.json").read_text())
     for weights in release.train(tmp_path, resume=True):
         for name in release.RUNS:

@@ -11,10 +11,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.filterwarnings("i
 
 
 @pytest.mark.timeout(300)
-def test_a_run_keeps_its_classes_its_division_and_its_held_out_part(tmp_path):
-    zipfile.ZipFile(readers.FILE).extractall(tmp_path)
+@pytest.mark.parametrize("release", readers.FILES)
+def test_a_run_keeps_its_classes_its_division_and_its_held_out_part(release, tmp_path):
+    zipfile.ZipFile(readers.FILES[release]).extractall(tmp_path)
+    names = readers.NAMES[release]
     stored = json.loads((tmp_path / "results.json").read_text())
-    for results, expected in zip(readers.train(tmp_path, resume=True), stored, strict=True):
-        for name in readers.RUNS:
+    for results, expected in zip(readers.train(tmp_path, names, resume=True), stored, strict=True):
+        for name in names:
             weights = pytest.approx(expected[name]["weights"], abs=1e-4)
             assert results[name] == expected[name] | {"weights": weights}, name

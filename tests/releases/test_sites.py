@@ -40,9 +40,10 @@ def test_a_sealed_run_with_the_default_plan_continues_to_the_weights_of_its_rele
             torch.testing.assert_close(found[name], stored[name], rtol=0, atol=BY_PROCESSOR.get(name, 1e-5))
 
 
+@pytest.mark.parametrize("release", fine_tunes.RELEASES)
 @pytest.mark.parametrize("name", fine_tunes.SITES)
-def test_fine_tunes_continue_to_the_weights_of_their_release(name, tmp_path):
-    zipfile.ZipFile(fine_tunes.FILE_OF_SITES).extractall(tmp_path)
+def test_fine_tunes_continue_to_the_weights_of_their_release(name, release, tmp_path):
+    zipfile.ZipFile(fine_tunes.FILES_OF_SITES[release]).extractall(tmp_path)
     expected = json.loads((tmp_path / "weights.json").read_text())[name]
     found = sites.fit(tmp_path / name, resume=True, **fine_tunes.SITES[name])
     torch.testing.assert_close(tensors(found), tensors(expected), rtol=0, atol=1e-5)
@@ -82,6 +83,8 @@ def test_a_hosted_run_of_format_2_is_exported_and_continued(tmp_path):
         ("format6", scripts.Regression),
         ("format6_target", scripts.WithTarget),
         ("0.7.0", scripts.Regression),
+        ("format7", scripts.Regression),
+        ("format7_target", scripts.WithTarget),
     ],
 )
 def test_a_hosted_script_is_exported_and_resumes_from_its_machines_checkpoints(name, make, tmp_path):
@@ -109,7 +112,7 @@ def test_a_new_machine_takes_the_low_rank_layers_of_an_earlier_run(tmp_path):
     torch.testing.assert_close(host.result[0], new.result[0], rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("name", ["format3", "format4", "format5", "format6", "0.7.0"])
+@pytest.mark.parametrize("name", ["format3", "format4", "format5", "format6", "0.7.0", "format7"])
 def test_stopped_fixed_ranks_continue_to_the_weights_of_their_release(name, machines, tmp_path):
     zipfile.ZipFile(scripts.archive(f"{name}_fixed_ranks")).extractall(tmp_path)
     assert len((tmp_path / "b" / "steps").read_text().splitlines()) < scripts.JOB["steps"]
