@@ -1,7 +1,8 @@
 """Checkpoints and exports of low-rank methods, each for a custom module, a Llama and a ViT.
 
 0.4.0 has written all methods, and 0.5.0 those that can start from the dense weights, with ``init="svd"``.
-0.6.0 has written the diagonal, with checkpoints that it has merged after the fit. Those of 0.7.0 and 0.8.0 were merged as they were saved.
+0.6.0 has written the diagonal, with checkpoints that it has merged after the fit.
+Those of 0.7.0 and 0.8.0 were merged as they were saved.
 """
 
 import json
