@@ -49,8 +49,8 @@ EXTENSIONS = {
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
 CEILINGS = {
-    "core": 44_730,
-    "hosted runs": 16_560,
+    "core": 44_732,
+    "hosted runs": 16_558,
     "tools": 14_030,
     "split models": 10_715,
     "command": 9_915,

@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_dopt._utils.patch import patch, patched, wrap
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import PACKAGE, CheckpointConnector, ModelCheckpoint, TrainerFn, TrainerStatus, fabric
 
 
@@ -202,6 +203,8 @@ def explain_failed_restores(explain: Callable[[Any, Any], None]) -> None:
     def explained(connector: Any, restore: Callable[[Any], None]) -> None:
         try:
             restore(connector)
+        except RefusalError:
+            raise  # it names its own cause
         except (RuntimeError, ValueError):
             explain(connector.trainer, connector._loaded_checkpoint)
             raise
