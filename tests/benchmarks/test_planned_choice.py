@@ -31,12 +31,13 @@ def test_the_stored_choices_are_those_of_the_planner(recipe):
         assert planned.chosen(found, mbit) == found["links"][str(mbit)]["choice"]
 
 
-@pytest.mark.parametrize("call", ["compressed_ddp()", planned.SLOW_LINK])
-def test_forecasts_give_the_link_clock_of_the_trainings(call):
+@pytest.mark.parametrize(("call", "evaluate"), [("compressed_ddp()", "consensus"), (planned.SLOW_LINK, "auto")])
+def test_forecasts_give_the_link_clock_of_the_trainings(call, evaluate):
     found = stored("planned")["llm"]
     link, step = Link(CLOCK["mbit"]), CLOCK["step_seconds"]
+    plan = plan_of(*parsed(call))
     told = forecast(
-        plan_of(*parsed(call)), 2, found["shapes"], found["steps"], link, step, validate_every=VALIDATE_EVERY
+        plan, 2, found["shapes"], found["steps"], link, step, validate_every=VALIDATE_EVERY, evaluate=evaluate
     )
     assert told.total_seconds == pytest.approx(found["runs"][call]["clock"], rel=0.04)
-    assert told.bytes[0] == found["runs"][call]["bytes"]
+    assert told.total_bytes == found["runs"][call]["bytes"]

@@ -52,7 +52,7 @@ def test_it_equals_the_rule_by_hand(lr, is_bounded, role):
             gain = min(most, max(1.0, 0.2 / float(change.square().sum(1).mean().sqrt())))
             bounds.add(1.0 < gain < most)
             distance = round_ * float(change.abs().amax(1).mean())
-            share = min(0.5 + ramp / 2, max(1 - 1.2 / gain, distance / 0.04))
+            share = min(0.5 + ramp / 2, max(0.0, 1 - 1.2 / gain + distance / 0.04))
             make_isotropic([change], share, project=role == "head")
             mean = mean + gain * (1 - momentum) * change / 2
         velocity = momentum * velocity + mean

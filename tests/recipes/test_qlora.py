@@ -65,6 +65,9 @@ def test_it_trains_resumes_and_exports_an_ordinary_adapter(kind, dtype, folder: 
     config = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=dtype)
     load = transformers.AutoModelForCausalLM.from_pretrained
     quantized = load(name, quantization_config=config, device_map="cpu", torch_dtype=getattr(torch, dtype))
+    for layer in quantized.modules():
+        # On some CPUs, bitsandbytes repacks the weights for a kernel that cannot take such narrow layers.
+        layer.support_avx512bf16_for_cpu = False
     untrained, trained = logits(quantized).float(), logits(module.model).float()
     torch.testing.assert_close(
         logits(peft.PeftModel.from_pretrained(quantized, tmp_path / "out")).float(), trained, atol=0.01, rtol=0

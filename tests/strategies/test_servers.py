@@ -108,8 +108,9 @@ def test_two_nodes_equal_two_ranks_with_twice_the_batch_in_each_loop(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "models"), [("gossip", STEPS + 1.5), ("compressed_ddp", STEPS / 4)])
+@pytest.mark.parametrize(("name", "models"), [("gossip", STEPS + 1), ("compressed_ddp", STEPS / 4)])
 def test_the_last_line_has_the_bytes_of_the_machine(name, models):
+    """The final mean of gossip costs each machine one model, whatever its number of devices."""
     _, said = on_nodes(with_trainer(lambda: name))
     sent = re.search(rf"In {STEPS} steps this machine sent ([\d.]+) kB", said)[1]
     assert 1000 * float(sent) == pytest.approx(models * MODEL, rel=0.06)

@@ -116,8 +116,8 @@ def small():
     return start({f"h.{k}.w": (4, 4) for k in range(4)})
 
 
-def hosted_run(plan, steps, **options):
-    return Run(plan, steps, tensors=small, bucket=HostBucket(), **options)
+def hosted_run(plan, steps, tensors=small, **options):
+    return Run(plan, steps, tensors=tensors, bucket=HostBucket(), **options)
 
 
 def train_at_host(run, seconds, links, starts=None, **each):

@@ -11,19 +11,24 @@ from lightning_dopt.sites import closing, data_sets
 from lightning_dopt_command.hosted.options import parse_join
 from lightning_dopt_command.store import log
 from lightning_dopt_command.store.log import Offer
-from tests.support.virtual_host import have_one_model, hosted_run, train_at_host
+from tests.support.virtual_host import have_one_model, hosted_run, small, train_at_host
+from tests.support.virtual_sites import start
 
 STEPS = 200
 
 
-def minimum(seconds, data, plan=None, **each):
+def vectors():
+    return start({f"h.{k}.w": (16,) for k in range(4)})
+
+
+def minimum(seconds, data, plan=None, steps=STEPS, model=small, **each):
     """Return the mean of the final weights, and the run. Machines with the data "a" pull them to 0, and others to 1."""
-    run = hosted_run(plan or plans.slow_link(), STEPS)
+    run = hosted_run(plan or plans.slow_link(), steps, model)
 
     def train(number, tensors, step):
         run.sites[number].member.data = data[number]
         for tensor in tensors.values():
-            tensor.lerp_(torch.full_like(tensor, float(data[number] != "a")), 0.02 * min(1.0, 4 - 4 * step / STEPS))
+            tensor.lerp_(torch.full_like(tensor, float(data[number] != "a")), 0.02 * min(1.0, 4 - 4 * step / steps))
 
     run.train = train
     sites = train_at_host(run, seconds, [{}] * len(data), **each)
@@ -52,9 +57,11 @@ def test_a_run_of_format_3_keeps_weighing_by_samples(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("weights", "expected"), [([None, 3], 0.75), (["samples", "samples"], 0.25)], ids=str)
-def test_the_user_can_give_weights(weights, expected):
-    found, _ = minimum([0.5, 0.5], "ab", samples=[12, 4], weight=weights)
-    assert found == pytest.approx(expected, rel=0.1)
+@pytest.mark.parametrize(("model", "tolerance"), [(vectors, 0.01), (small, 0.06)], ids=["vectors", "matrices"])
+def test_the_user_can_give_weights(weights, expected, model, tolerance):
+    """The run is long enough to settle. Matrices are orthogonalized before the mean, which moves their minimum."""
+    found, _ = minimum([0.5, 0.5], "ab", steps=400, model=model, samples=[12, 4], weight=weights)
+    assert found == pytest.approx(expected, abs=tolerance)
 
 
 @pytest.mark.slow
