@@ -87,9 +87,27 @@ class Forked:
 def _started(args: Any, *more: Any, popen: Any = subprocess.Popen, **options: Any) -> Any:
     """Stands for ``subprocess.Popen``: Python programs are forks, others are what they are."""
     python = isinstance(args, (list, tuple)) and Path(args[0]).name.startswith("python")
-    if python and args[1] not in ("-c", guard.__file__):
-        return Forked(args, **options)
-    return popen(args, *more, **options)
+    if not python or args[1] in ("-c", guard.__file__):
+        return popen(args, *more, **options)
+    program = Forked(args, **options)
+    env = options.get("env") or {}
+    if "TORCHELASTIC_RUN_ID" in env and "TORCHELASTIC_RUN_ID" not in os.environ:
+        _hold_until_last(program, is_last=int(env["LOCAL_RANK"]) == int(env["LOCAL_WORLD_SIZE"]) - 1)
+    return program
+
+
+_held_workers: list[Forked] = []
+
+
+def _hold_until_last(worker: Forked, is_last: bool) -> None:
+    """Let no worker of torchrun connect to its store until all are forked.
+
+    The store's thread looks up the name of each client. A fork at that moment inherits the resolver's lock, and hangs.
+    """
+    worker.send_signal(signal.SIGSTOP)
+    _held_workers.append(worker)
+    while is_last and _held_workers:
+        _held_workers.pop().send_signal(signal.SIGCONT)
 
 
 def _drop_files(keep: Sequence[int] = ()) -> None:

@@ -71,7 +71,7 @@ def cases():
     found["16-true"] = replace(found["16-true"], optimizer=plain_sgd)  # Adam's epsilon is zero in float16
     converted = {"model": lambda: lowrank.convert(NextToken(), "crnet", rank=0.25), "low_rank": None}
     for name in ("BackboneFinetuning", "BaseFinetuning"):
-        found[name] = replace(found[name], advice={"LowRank": ("convert before you freeze", converted)})
+        found[name] = replace(found[name], advice={"LowRank": ("call lowrank.convert first", converted)})
     found["lr_find"] = Case(before=lambda made, module: Tuner(made).lr_find(module, num_training=14, **SEARCH))
     found["scale_batch_size"] = Case(before=lambda made, module: Tuner(made).scale_batch_size(module, max_trials=1))
     return found
