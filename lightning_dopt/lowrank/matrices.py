@@ -131,11 +131,12 @@ def obstacles(model: nn.Module) -> dict[int, str]:
     """
     uses = Counter(id(weight) for _, weight in model.named_parameters(remove_duplicate=False))
     adapted = tuple(f"{path}." for path, layer in model.named_modules() if hasattr(layer, "adapter_layer_names"))
+    uses_peft = bool(adapted) or any(hasattr(layer, "peft_config") for layer in model.modules())  # prompts wrap none
     found = {}
     for matrix in matrices(model):
         weight = matrix.weight
         if not weight.requires_grad:
-            remedy = "do without the adapters" if adapted else "call lowrank.convert first, and freeze it after that"
+            remedy = "do without the adapters" if uses_peft else "call lowrank.convert first, and freeze it after that"
             found[id(weight)] = f"is frozen; {remedy}"
         elif matrix.path.startswith(adapted):
             found[id(weight)] = "belongs to peft; use either adapters or a low-rank conversion"

@@ -185,6 +185,14 @@ def test_a_frozen_model_gets_no_advice_about_adapters_that_it_lacks():
         lowrank.convert(Net().requires_grad_(False), "diagonal", rank=3)
 
 
+def test_a_model_that_a_prompt_of_peft_has_frozen_gets_the_advice_about_adapters():
+    pytest.importorskip("peft")
+    from tests.sweeps import adapters
+
+    with pytest.raises(ValueError, match="is frozen; do without the adapters"):
+        lowrank.convert(adapters.cases()["PROMPT_TUNING"].model(), "diagonal", rank=3)
+
+
 def test_a_merged_network_that_was_pickled_loads_weights():
     module = Regressor(NETS["mixed"], adam)
     fit(PLAIN, module)
