@@ -23,6 +23,7 @@ crashes and wrong updates, and do not measure the final loss.
 
 A refusal counts only if the run works after its advice is followed. ``LowRank`` refuses models in which all matrices are frozen
 or computed, as with adapters, ``BaseFinetuning`` or weight normalization. The strategies refuse quantization-aware layers until
-these have seen one batch, which gives their buffers a shape. The control fails for entries that need a GPU, and for those that
-do not train here without this package either; ``tests/sweeps/lists.py`` names each.
+these have seen one batch, which gives their buffers a shape. ``fast_gossip`` refuses masked gradients, as those of CPT. The control
+fails for entries that need a GPU, and for those that do not train here without this package either; ``tests/sweeps/lists.py``
+names each.
 """

@@ -56,4 +56,7 @@ def cases():
     for name, arguments in VARIANTS.items():
         found[f"LORA with {name}"] = Case(partial(adapted, peft.LoraConfig, arguments), loss)
     advice = {"LowRank": ("adapters", {"model": llama, "loss": loss})}
-    return {name: dataclasses.replace(case, advice=advice) for name, case in found.items()}
+    found = {name: dataclasses.replace(case, advice=dict(advice)) for name, case in found.items()}
+    if "CPT" in found:
+        found["CPT"].advice["fast_gossip"] = ("CompressedDDPStrategy", "adaptive_ddp")
+    return found

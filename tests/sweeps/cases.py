@@ -67,7 +67,8 @@ class Case:
         optimizer: Gets the network and a function that would create the usual optimizer; does the work of ``configure_optimizers``.
         before: Is called with the Trainer and the module before the fit.
         is_large: Takes two steps instead of twelve, and is not resumed.
-        advice: By method, words of its refusal, and the fields of this case after the advice is followed.
+        advice: By method, words of its refusal, and the fields of this case after the advice is followed, or the method
+            that the advice names.
         low_rank: Further options of ``LowRank``; ``None`` for a model that is converted already.
         methods: What it runs under.
     """

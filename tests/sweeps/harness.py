@@ -128,10 +128,11 @@ class Trial:
         else:
             return WORKS, ""
         if verdict == REFUSED:
-            words, fields = self.case.advice.get(method, (None, None))
+            words, remedy = self.case.advice.get(method, (None, None))
             if words is None or words not in reason or "\n" in reason:
                 return CRASHES, f"refused without known advice: {reason}"
-            advised, why = Trial(replace(self.case, advice={}, **fields)).verdict(method)
+            fields, advised_method = ({}, remedy) if isinstance(remedy, str) else (remedy, method)
+            advised, why = Trial(replace(self.case, advice={}, **fields)).verdict(advised_method)
             if advised != WORKS:
                 return CRASHES, f"the advice fails: {why}"
         return verdict, reason
@@ -186,15 +187,16 @@ class Trial:
         self._check_direction("slow_link")
 
     def fast_gossip(self):
-        self._check_direction("fast_gossip")
+        # Ranks add opposite rounding errors to an idle weight. In their mean these cancel only as far as floats do.
+        self._check_direction("fast_gossip", idle_change=1e-7)
 
-    def _check_direction(self, method):
+    def _check_direction(self, method, idle_change=0.0):
         wanted, _ = self.by_hand
         found, other = self.replicas(method, ADAM, wanted, resumes=True)
         changes = found.changes
         for name, change in wanted.changes.items():
             if not (found.gradients.get(name) or other.gradients.get(name)):
-                require(change.any() or not changes[name].any(), f"{name} has moved")
+                require(change.any() or (changes[name].abs() <= idle_change).all(), f"{name} has moved")
             elif change.abs().max() > max(wanted.rates) / 2:
                 require(changes[name].any(), f"{name} has not moved")
         cosine = torch.cosine_similarity(flat(changes), flat(wanted.changes), dim=0)
