@@ -141,6 +141,7 @@ def test_a_compiled_optimizer_does_not_trace_the_engine(is_automatic):
             return optimizer
 
     def job(_):
+        torch.compiler.reset()  # a fork remembers what earlier tests have compiled
         for name in ("gossip", "compressed_ddp", "slow_link"):
             fit(Compiles() if is_automatic else CompilesByHand(), METHODS[name](), max_epochs=1)
         return {Path(code().co_filename) for code in convert_frame.input_codes.seen if code() is not None}
