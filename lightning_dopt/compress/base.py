@@ -14,6 +14,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.part import Part
 from lightning_dopt._utils.random import key
+from lightning_dopt.compress._held import Held
 from lightning_dopt.flat.slots import add_each, copy_each
 
 Shape = Sequence[int]
@@ -233,11 +234,13 @@ class Room:
         owns: The contributions of this rank, times ``factor``, are added to these. They may be the signals themselves: with the
             factor -1 the residual of error feedback remains, computed in place.
         factor: 1 or -1; ``None`` overwrites ``owns``.
+        held: Only for ``LowRank(bits=4)``: the part of the signals that this device holds. All three are then the same memory.
     """
 
     means: Sequence[Tensor]
     owns: Sequence[Tensor]
     factor: float | None = None
+    held: Held | None = None
 
     def filled(self, owns: Sequence[Tensor], means: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
         """Write these contributions and means to the buffers, and return the buffers."""

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Literal
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt._utils.products import matmul
+from lightning_dopt.compress._held import Held
 from lightning_dopt.compress._householder import orthonormal_each
 from lightning_dopt.compress._thin import add_products, times, transposed_times
 from lightning_dopt.compress._wire import as_bytes, check_length, section
@@ -214,7 +216,7 @@ class LowRank(Compressor):
             The contributions of this rank and the means of all contributions, in the order and shapes of ``xs``.
         """
         xs = [x.detach().to(torch.promote_types(x.dtype, torch.float32)) for x in xs]
-        groups = _groups(codecs, xs, states, torch.Generator().manual_seed(seed))
+        groups = _groups(codecs, xs, states, torch.Generator().manual_seed(seed), room.held if room else None)
         factored = {i for group in groups for i in group.members}
         whole = [i for i in range(len(xs)) if i not in factored]
         if any(codec.rounds_sums for codec in codecs):
@@ -278,17 +280,23 @@ def _rounded_rounds(
             group.p = basis
 
     second = [group.transposed_times(group.p, rough=True).mT for group in groups]
-    second += [room.owns[i][None] for i in whole]
+    isolated = room.held.isolated if room.held else Tensor.detach
+    second += [isolated(room.owns[i])[None] for i in whole]
     own = join_stacks(second)
     means = split_stacks((yield own) / size, second)
     taken = split_stacks(own.neg_(), second)
-    for group, negated_q, mean_q in zip(groups, taken, means, strict=False):
+    for group, negated_q in zip(groups, taken, strict=False):
         group.add_products(room.owns, negated_q.mT, 1.0, clear=False)
+    if whole:
+        add_each([room.owns[i] for i in whole], [each[0] for each in taken[len(groups) :]])
+    if room.held is not None:
+        room.held.store()
+
+    for group, mean_q in zip(groups, means, strict=False):
         group.add_products(room.means, mean_q.mT, 1.0, clear=True)
         for i, q in zip(group.members, mean_q.mT.clone(memory_format=torch.contiguous_format), strict=True):
             states[i]["q"] = q
     if whole:
-        add_each([room.owns[i] for i in whole], [each[0] for each in taken[len(groups) :]])
         copy_each([room.means[i] for i in whole], [each[0] for each in means[len(groups) :]])
     return list(room.owns), list(room.means)
 
@@ -343,8 +351,47 @@ class _Group:
         return [tensors[i].reshape(self.shape) for i in self.members]
 
 
+class _HeldGroup(_Group):
+    """Matrices of which this device multiplies only the rows that it holds. None of them is transposed."""
+
+    def __init__(self, members: list[int], shape: tuple[int, int], held: Held) -> None:
+        super().__init__(members, shape, unit=False, transposed=False)
+        self.held = held
+
+    def _runs(self) -> Iterator[tuple[slice, slice, list[Tensor]]]:
+        for places, rows in self.held.runs(self.matrices):
+            yield places, rows, [self.held.isolated(matrix[rows]) for matrix in self.matrices[places]]
+
+    @override
+    def times(self, q: Tensor, rough: bool = False) -> Tensor:
+        product = q.new_zeros(len(q), self.shape[0], q.shape[2])
+        for places, rows, parts in self._runs():
+            product[places, rows] = times(parts, q[places], rough)
+        return product
+
+    @override
+    def transposed_times(self, p: Tensor, rough: bool = False) -> Tensor:
+        product = p.new_zeros(len(p), self.shape[1], p.shape[2])
+        for places, rows, parts in self._runs():
+            product[places] = transposed_times(parts, p[places, rows], rough)
+        return product
+
+    @override
+    def add_products(self, tensors: Sequence[Tensor], q: Tensor, factor: float, clear: bool) -> None:
+        """Write the means whole, since each device needs them. Add only to the rows that are held."""
+        if clear:
+            super().add_products(tensors, q, factor, clear)
+            return
+        for places, rows in self.held.runs(self.matrices):
+            add_products([matrix[rows] for matrix in self.matrices[places]], self.p[places, rows], q[places], factor)
+
+
 def _groups(
-    codecs: Sequence[Compressor], xs: Sequence[Tensor], states: Sequence[dict[str, Tensor]], generator: torch.Generator
+    codecs: Sequence[Compressor],
+    xs: Sequence[Tensor],
+    states: Sequence[dict[str, Tensor]],
+    generator: torch.Generator,
+    held: Held | None,
 ) -> list[_Group]:
     """Group the tensors that are sent as factors by shape and rank, each group with its initial ``Q``."""
     members: dict[tuple[int, int, int, bool, bool], list[int]] = {}
@@ -356,7 +403,7 @@ def _groups(
             members.setdefault((*matrix, codec.unit, transposed), []).append(i)
     groups = []
     for (a, b, r, unit, transposed), those in members.items():
-        group = _Group(those, (a, b), unit, transposed)
+        group = _Group(those, (a, b), unit, transposed) if held is None else _HeldGroup(those, (a, b), held)
         group.matrices = group.of(xs)
         group.q = _starts([states[i].get("q") for i in those], a if transposed else b, r, xs[those[0]], generator)
         groups.append(group)

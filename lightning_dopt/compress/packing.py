@@ -13,6 +13,7 @@ from torch import Tensor
 
 from lightning_dopt._utils import later as _later
 from lightning_dopt._utils.random import key
+from lightning_dopt.compress._held import Held
 from lightning_dopt.compress._wire import DEVICE_TILE, TILE, section, span
 from lightning_dopt.compress.base import Compressor, Room, Rounds, Rule, Shape, Share, numel, together
 
@@ -207,11 +208,13 @@ class Packing:
         size: int,
         out: Tensor | None = None,
         moved: tuple[Tensor, float] | None = None,
+        held: Held | None = None,
     ) -> Rounds:
         """Sum one message over the ranks, for linear codecs; see :meth:`Compressor.rounds`.
 
         The mean is written to ``out`` if given. With ``moved = (tensor, factor)`` the contribution of this rank, times the factor,
-        is added to that tensor, which may be ``value`` itself; an empty tensor is returned instead of the contribution.
+        is added to that tensor, which may be ``value`` itself; an empty tensor is returned instead of the contribution. For ``held``
+        see :class:`Room`.
 
         Pieces with the same class of compressor are batched (:meth:`Compressor.rounds_many`), and simultaneous sums are joined to
         one vector. The state of a piece is stored under the index of its first tensor.
@@ -229,7 +232,10 @@ class Packing:
         # If all pieces are views of the message, results can be written directly to their final positions.
         direct = all(len(piece.stretches) == 1 and piece.scale == 1.0 for piece in self.pieces)
         own, factor = moved if direct and moved is not None else (torch.empty_like(value), None)
-        rooms = [Room([p.take(mean) for p in g], [p.take(own) for p in g], factor) if direct else None for g in groups]
+        rooms = [
+            Room([p.take(mean) for p in group], [p.take(own) for p in group], factor, held) if direct else None
+            for group in groups
+        ]
         comms = [
             kind.rounds_many([p.codec for p in group], [p.take(value) for p in group], those, seed, size, room)
             for (kind, group), those, room in zip(classes.items(), states, rooms, strict=True)

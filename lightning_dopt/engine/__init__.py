@@ -19,7 +19,8 @@ Modules, by their job:
 * **Gradients** run through ``gradient_half`` and ``gradient_runner``. ``bucket_order``, ``unreached`` and ``hops`` decide when
   a bucket moves, ``convoy`` joins small ones, and ``alarm`` spares the flags.
 * **A message** passes ``channel``, ``exchange``, ``encoder``, ``transfers``, ``received`` and ``weighted``, and is a ``flight``
-  meanwhile, perhaps on a ``side_stream``. ``phased``, ``by_neighbor``, ``rounded`` and ``sites`` are other kinds of channels.
+  meanwhile, perhaps on a ``side_stream``. ``phased``, ``by_neighbor``, ``rounded``, ``sites`` and ``shared_factors`` are other
+  kinds of channels.
 * **Outer steps** move an anchor in ``outer_step``, and a replica in ``own_steps`` and ``replica_step``. ``traits`` has the facts
   that they need, ``table_steps`` scales the steps of embeddings, and ``variates`` corrects for different data.
 * **State between steps** has one interface, in ``carried``. ``carried_syncs`` and ``channel_state`` hold that of the syncs, and

@@ -19,13 +19,14 @@ from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.packed import Packed, PackedGradients
 from lightning_dopt.engine.phased import make_channel
 from lightning_dopt.engine.rounded import BLOCK, RoundedChannel, only_adds
+from lightning_dopt.engine.shared_factors import SharedFactorsChannel
 from lightning_dopt.engine.sites import in_two_levels
 from lightning_dopt.engine.storage import Storage
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatBuffers, FlatGradients, FlatTensors, Lane, buckets, middle, tracker_lane
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.sync.two_levels import between_machines, divides_gradients
+from lightning_dopt.sync.two_levels import between_machines, divides_gradients, has_factors
 from lightning_dopt.topology import Complete, Hierarchical, Topology
 from lightning_dopt.topology.weights import RowNormalised
 
@@ -125,6 +126,9 @@ class Builder:
             return RoundedChannel(between_machines(sync), lane, others, *arguments, inside=inside)
         slot = sync.what.slot
         if slot == "gradients" and self.in_shares and divides_gradients(sync) and in_two_levels(sync, self.world):
+            if has_factors(sync):
+                options["inside"] = self.world.site(within)
+                return SharedFactorsChannel(between_machines(sync), lane, self._machines, *arguments, **options)
             return make_channel(sync, lane, self.world, *arguments, **options)
         channel = make_channel(between_machines(sync), lane, self._machines, *arguments, **options)
         if slot == "buffers" or (slot == "gradients" and self._averages_in_buckets):

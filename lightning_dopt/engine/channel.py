@@ -251,6 +251,10 @@ class Channel:
         """Whether a message takes a hop inside its site before it leaves."""
         return self.fast_hops > 0 or self.averages_in is not None
 
+    def is_inside(self, hop: int) -> bool:
+        """Return whether a hop, counted from 0, stays inside the site and comes before one that leaves it."""
+        return hop == 0 and self.begins_inside
+
     def mix(self, message: Tensor, wire: RoundWire, exchange: int) -> Comm[Tensor]:
         """Return the coroutine of one exchange; see :meth:`Wire.mix`."""
         if self.encoder.exact and self.memory is None and self.sums:

@@ -15,10 +15,7 @@ from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.engine.build import Builder
 from lightning_dopt.engine.codec_ladder import CODECS, CodecLadder, StepTimes
-from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.shared_times import SharedTimes
-from lightning_dopt.engine.sites import SiteChannel
-from lightning_dopt.engine.sync_runner import lanes_of
 from lightning_dopt.sync.ladder import LOST
 
 _EVERY = 4
@@ -34,7 +31,7 @@ _SETTLED = 3
 class CodecFitter(SharedTimes):
     """Changes the codec of the gradients, on all ranks after the same step. Residuals and warm starts stay.
 
-    The devices of a machine divide the dense rungs, and their residuals. Low ranks need whole matrices on each device.
+    The devices of a machine hold the same shares of the residuals on all rungs.
 
     A virtual clock knows no overlap with the backward pass. There the run takes the rung that real ranks are expected to take.
     The arguments are those of :class:`~lightning_dopt.engine.link_fitter.LinkFitter`.
@@ -91,10 +88,7 @@ class CodecFitter(SharedTimes):
             yield from self._copy_ahead()
         if place == 0:
             yield from self.wait_pending()
-            in_shares = self._lanes_in_shares()
             self._choose_rung()
-            if not self._lanes_in_shares():
-                yield from self._join_residuals(in_shares)
             self._clock.forget()
 
     def _own_times(self) -> StepTimes:
@@ -134,34 +128,6 @@ class CodecFitter(SharedTimes):
             assert memory is not None
             sync.codec = memory.in_phase(self.ladder.rung, self.codec)
             self.builder.replace_sync(runner, sync)
-            for lane in runner.lanes:
-                self._resize_residual(lane)
-
-    def _lanes_in_shares(self) -> list[LaneRunner]:
-        return [lane for lane in lanes_of(self.runners) if isinstance(lane.channel, SiteChannel)]
-
-    def _resize_residual(self, lane: LaneRunner) -> None:
-        """Cut this device's share out of a whole residual, or put it among zeros, as a new channel needs it."""
-        state = lane.channel.state
-        length = lane.channel.encoder.lane.numel
-        if len(state.memory["residual"]) == length:
-            return
-        old = state.fetch()["residual"]
-        new = old.new_zeros(length)
-        start = self.world.rank % self.builder.plan.within * min(len(old), length)
-        source, target = (old[start:], new) if length < len(old) else (old, new[start:])
-        target[: len(source)] = source[: len(target)]
-        state.memory = {"residual": new}
-        state.working_dtypes = {}
-        lane.channel.set_storage(lane.storage)
-
-    def _join_residuals(self, lanes: list[LaneRunner]) -> Comm[None]:
-        """Give each device the shares of the others."""
-        for lane in lanes:
-            fetched = lane.channel.state.fetch()
-            inside = self.world.site(self.builder.plan.within)
-            yield inside.all_reduce(fetched["residual"], f"{lane.channel.label}/site", overhead=True)
-            lane.channel.state.put_back(fetched)
 
     def begin_on(self, rung: int) -> None:
         """Continue on the rung of an earlier engine, and measure again."""

@@ -33,7 +33,8 @@ class _Travelling:
 
     def is_due(self, lag: float) -> bool:
         """Return whether the hop has had its time. If it takes longer, the link is slower than backward, and busy meanwhile."""
-        is_inside = self.lane.channel.begins_inside and self.lane.flights[-1].is_on_first_hop
+        flight = self.lane.flights[-1]
+        is_inside = flight.pending is not None and self.lane.channel.is_inside(flight.done)
         return is_inside or (self.launched is not None and self.behind >= max(self.launched / 2, lag))
 
 

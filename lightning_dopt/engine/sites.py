@@ -4,7 +4,7 @@ The devices of a machine that form one replica average their gradients over NCCL
 quantized or exact gradients, and of rounds like DiLoCo's. That divides the coding and the error memory, and uses all network
 cards. The first device sends all other messages whole, and broadcasts what it receives. Among these are gossip other than
 ``fast_gossip``, low-rank and sparse gradients, and gradients with a checksum, a correction or a memory other than error
-feedback.
+feedback. For the work of low ranks in four bits, see :mod:`~lightning_dopt.engine.shared_factors`.
 """
 
 from __future__ import annotations

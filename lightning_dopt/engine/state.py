@@ -18,6 +18,7 @@ from lightning_dopt.engine.codec_fitter import CodecFitter
 from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.link_fitter import LinkFitter
+from lightning_dopt.engine.shared_factors import SharedFactorsChannel
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner, lanes_of
 from lightning_dopt.engine.table_steps import TableSteps
@@ -222,7 +223,8 @@ class EngineState:
         if self.codec_fitter is not None:
             return self.codec_fitter.builder.in_shares
         lanes = lanes_of(gradient.runner for runners in self.gradients for gradient in runners)
-        return self.plan.has_one_sender and any(isinstance(lane.channel, SiteChannel) for lane in lanes)
+        are_divided = (isinstance(lane.channel, SiteChannel | SharedFactorsChannel) for lane in lanes)
+        return self.plan.has_one_sender and any(are_divided)
 
     def _continue_with(self, plan: Plan, version: int, rules: Rules) -> None:
         """Take the rules of a stored run, and either the given plan or its form with the defaults of format ``version``."""

@@ -28,6 +28,8 @@ class Transfers:
 
     hold: Callable[[Mapping[int, Tensor], Mapping[int, int]], Pending] | None = None
     """Takes the place of ``World.exchange`` if messages wait for a :class:`~.convoy.Convoy`."""
+    sums_in: World | None = None
+    """The ranks of this machine, if each has only a term of what the machine adds to a :meth:`sum`."""
 
     def __init__(
         self, world: World, topology: Topology, label: str, inspection: Inspection, buffers: BufferPool
@@ -40,6 +42,8 @@ class Transfers:
 
     def sum(self, part: Tensor, rounded: bool = False) -> Comm[Tensor]:
         """The sum over all ranks, in place unless it is :func:`rounded <rounded_sum>`."""
+        if self.sums_in is not None:
+            yield self.sums_in.all_reduce(part, f"{self.label}/site")
         if self.world.size == 1:
             return part
         if rounded and len(part):

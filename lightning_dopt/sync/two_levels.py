@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from lightning_dopt.combine import Contribution, MajorityVote, MeanOfSenders, Mixing
+from lightning_dopt.compress import Adaptive, LowRank
 from lightning_dopt.compress.memory import ErrorFeedback, as_compressor
 from lightning_dopt.corrections import ClipLocal
 from lightning_dopt.errors import RefusalError
@@ -90,12 +91,19 @@ def _travels_in_shares(sync: Sync) -> bool:
 
 
 def divides_gradients(sync: Sync) -> bool:
-    """Return whether each rank of a machine can code and send a share of these gradients, and the method stays the same."""
+    """Return whether each rank of a machine can code a share of these gradients, and the method stays the same."""
     compressor, memory = as_compressor(sync.codec)
     is_by_element = compressor.exact or compressor.every_element
     needs_whole_tensors = compressor.layerwise or compressor.adaptive or bool(compressor.codecs)
+    has_shares = (is_by_element and not needs_whole_tensors) or isinstance(compressor, Adaptive) or has_factors(sync)
     has_plain_memory = memory is None or type(memory) is ErrorFeedback
-    return is_by_element and not needs_whole_tensors and has_plain_memory and sync.combine == Mixing()
+    return has_shares and has_plain_memory and sync.combine == Mixing()
+
+
+def has_factors(sync: Sync) -> bool:
+    """Return whether a sync sends low ranks like those of ``adaptive_ddp``, which ranks can divide by rows."""
+    compressor, _ = as_compressor(sync.codec)
+    return type(compressor) is LowRank and compressor.rounds_sums and not compressor.transpose
 
 
 def quantized_bucket_mb(nbytes: int, other_ranks: int) -> float:

@@ -136,6 +136,35 @@ def test_unlike_devices_keep_one_replica(codec, transport, count, monkeypatch):
     assert (found - found[0]).norm(dim=1).max() <= (1e-5 if codec.rounds_sums else 0.0) * found[0].norm()
 
 
+@pytest.mark.parametrize("devices", [2, 3, 7])
+@pytest.mark.parametrize("rank", [2, 16])
+def test_devices_that_divide_low_ranks_equal_one_device(devices, rank):
+    """The shares begin within rows. At the higher rank, the head is sent whole."""
+    plan = plans.compressed_ddp(dopt.LowRank(rank, 1.0, bits=4))
+    single = simulation(plan, 3, batches=devices).run(3)
+    machines = simulation(plan.across_machines(devices), 3 * devices, per_machine=devices).run(3)
+    way = (weights(single) - weights(simulation(plan, 3))).norm()
+    assert (weights(machines) - weights(single)[0]).norm(dim=1).max() <= 1e-4 * way
+    assert leaving(machines, devices) == leaving(single, 1)
+    kept = [engine.channels("gradients")[0].tensors()["memory.residual"] for engine in machines.engines[:devices]]
+    whole = single.engines[0].channels("gradients")[0].tensors()["memory.residual"]
+    torch.testing.assert_close(torch.cat(kept)[: len(whole)], whole, rtol=0, atol=1e-4)
+
+
+def test_whole_residuals_of_low_ranks_are_divided_when_they_are_loaded():
+    """So 0.8.0 stored them under ``adaptive_ddp``."""
+    plan = plans.compressed_ddp(dopt.LowRank(2, 1.0, bits=4)).across_machines(5)
+    with mock.patch.object(dopt.Engine, "rules", Rules(gradients_in_shares=False)):
+        whole = simulation(plan, 10).run(3)
+    stored = whole.engines[0].channels("gradients")[0].tensors()
+    divided = [engine.channels("gradients")[0] for engine in simulation(plan, 10).engines[:5]]
+    for channel in divided:
+        channel.load(stored)
+    kept = torch.cat([channel.tensors()["memory.residual"] for channel in divided])
+    assert kept[: MODEL // 4].equal(stored["memory.residual"])
+    assert not kept[MODEL // 4 :].any()
+
+
 def resume(resumed, whole):
     lockstep([engine.wait_pending() for engine in whole.engines])
     for rank, replica in enumerate(resumed.replicas):
@@ -169,7 +198,7 @@ LOW = len(CODECS) - 4
 
 
 @pytest.mark.parametrize(("devices", "options"), [(2, {}), (5, {}), (2, {"offload": True})], ids=str)
-def test_devices_divide_the_dense_rungs_and_lose_no_residual_on_the_way(devices, options):
+def test_devices_divide_all_rungs_and_lose_no_residual_on_the_way(devices, options):
     def run(plan):
         def backward(rank, tensors, step):
             for p in tensors.values():
@@ -185,7 +214,7 @@ def test_devices_divide_the_dense_rungs_and_lose_no_residual_on_the_way(devices,
     for rung in (1, LOW, LOW + 1, 0, LOW):
         found, expected = weights(on_rungs(adaptive, [rung])), weights(exact.run(4))
         kept = [engine.channels("gradients")[0].tensors()["memory.residual"] for engine in adaptive.engines]
-        assert len(kept[0]) == (MODEL // 4 if rung >= LOW else -(-MODEL // 4 // devices))
+        assert len(kept[0]) == -(-MODEL // 4 // devices)
         by_machine = torch.cat(kept).view(2, -1)[:, : MODEL // 4]
         assert (found == found[0]).all()
         torch.testing.assert_close(found[0] - by_machine.mean(0), expected[0], rtol=0, atol=1e-4)
@@ -203,7 +232,7 @@ def test_a_resumed_ladder_keeps_its_senders(saved, in_shares):
     assert torch.equal(*(weights(on_rungs(run, [0, LOW, LOW])) for run in (resumed, whole)))
 
 
-def test_the_forecast_follows_a_ladder_out_of_its_shares():
+def test_the_forecast_follows_a_ladder_to_low_ranks():
     plan = plans.adaptive_ddp().across_machines(2)
     slow = {"link": dopt.Link(mbit=0.001), "step_seconds": 1.0}
     expected = forecast(plan, 4, SHAPES, 10, **slow)

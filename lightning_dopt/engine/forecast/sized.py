@@ -103,6 +103,8 @@ class SizedLane(LaneRunner):
         if not channel.encoder.compressor.rounds_sums:
             yield self.world.all_reduce(part, channel.label)
             return
+        if channel.transfers.sums_in is not None:
+            yield channel.transfers.sums_in.all_reduce(part, f"{channel.label}/site")
         nbytes = rounded_sum.chunk_bytes(len(part), self.world.size) + channel.transfers.inspection.nbytes
         for _ in range(rounded_sum.hops(self.world.size)):
             yield self.world.gossip(nbytes, channel.sync.topology, 0, channel.label)
