@@ -126,6 +126,10 @@ class Compressor(Codec):
     def decode_add(self, payload: Tensor, out: Tensor, weight: float = 1.0, seed: int = 0) -> None:
         """Add ``weight`` times the decoded message to ``out`` in place (shape and device of the encoded tensor)."""
 
+    def decode_into(self, payload: Tensor, out: Tensor, weight: float = 1.0, seed: int = 0) -> None:
+        """Overwrite ``out`` with ``weight`` times the decoded message."""
+        self.decode_add(payload, out.zero_(), weight, seed)
+
     def decode(self, payload: Tensor, shape: Shape, dtype: torch.dtype = torch.float32, seed: int = 0) -> Tensor:
         """The tensor a receiver reconstructs from ``payload``."""
         out = torch.zeros(tuple(shape), dtype=dtype, device=payload.device)

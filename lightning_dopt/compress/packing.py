@@ -143,29 +143,32 @@ class Packing:
 
     def decode_sum(self, messages: Sequence[tuple[float, Tensor]], out: Tensor, seed: int) -> Tensor:
         """Overwrite the flat tensor ``out`` with the weighted sum of the decoded messages, and return it."""
-        for piece, parts, target in self._cleared(messages, out):
-            for weight, part in parts:
-                piece.codec.decode_add(part, target, weight * piece.scale, _seed(piece, seed))
+        if not messages:
+            return out.zero_()
+        for piece, parts, target in self._targets(messages, out):
+            for k, (weight, part) in enumerate(parts):
+                decode = piece.codec.decode_add if k else piece.codec.decode_into
+                decode(part, target, weight * piece.scale, _seed(piece, seed))
         return out
 
     def combine(self, rule: Rule, messages: Sequence[tuple[float, Tensor]], out: Tensor, seed: int) -> None:
         """Overwrite the flat tensor ``out`` with weighted messages, combined by their :meth:`Compressor.coefficients`."""
-        for piece, parts, target in self._cleared(messages, out):
-            piece.codec.add_combined(rule, parts, target, piece.scale, _seed(piece, seed))
+        for piece, parts, target in self._targets(messages, out):
+            piece.codec.add_combined(rule, parts, target.zero_(), piece.scale, _seed(piece, seed))
 
-    def _cleared(
+    def _targets(
         self, messages: Sequence[tuple[float, Tensor]], out: Tensor
     ) -> Iterator[tuple[Piece, list[tuple[float, Tensor]], Tensor]]:
-        """For each piece, its part of each message, and zeros to add to, which are in ``out`` afterwards."""
+        """For each piece, its part of each message, and an uninitialized tensor, which is in ``out`` afterwards."""
         placed = zip(self.pieces, accumulate((piece.nbytes for piece in self.pieces), initial=0), strict=False)
         for piece, start in sorted(placed, key=lambda pair: pair[0] is not self._in_front):
             parts = [(weight, span(payload, start, start + piece.nbytes)) for weight, payload in messages]
             if piece is self._in_front:
-                yield piece, parts, out[: numel(piece.shape)].zero_().view(piece.shape)
+                yield piece, parts, out[: numel(piece.shape)].view(piece.shape)
                 piece.spread(out)
                 continue
             scattered = len(piece.stretches) != 1
-            target = out.new_zeros(piece.shape) if scattered else piece.take(out).zero_()
+            target = out.new_empty(piece.shape) if scattered else piece.take(out)
             yield piece, parts, target
             if scattered:
                 piece.give(target, out)

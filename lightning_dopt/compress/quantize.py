@@ -221,9 +221,27 @@ class _Integers(Blockwise):
             check_length(self, payload, flat.shape)
             native.run_on_message("add_integers", flat, payload, self.block, weight, self._bits)
             return
-        steps, packed = self._sections(payload, flat)
-        codes = packed.view(torch.int8) if self._bits == 8 else unpack_nibbles(packed, flat.numel())
+        steps, codes = self._unpacked(payload, flat)
         add_scaled(flat, codes, steps, self.block, weight)
+
+    def decode_into(self, payload: Tensor, out: Tensor, weight: float = 1.0, seed: int = 0) -> None:
+        """On an accelerator, write step times code in one pass over its memory instead of three."""
+        is_plain = out.dtype == torch.float32 and out.is_contiguous() and out.numel() > 0
+        # A subclass may decode in its own way.
+        if out.is_cpu or not is_plain or type(self) not in (Int8, Int4):
+            super().decode_into(payload, out, weight, seed)
+            return
+        check_length(self, payload, out.shape)
+        flat = out.detach().view(-1)
+        steps, codes = self._unpacked(payload, flat)
+        factors = (steps * weight)[:, None]
+        for first, last, width in tiles(len(flat), self.block, flat.device):
+            rows = span(flat, first, last).view(-1, width)
+            torch.mul(span(codes, first, last).view_as(rows), factors[first // self.block :][: len(rows)], out=rows)
+
+    def _unpacked(self, payload: Tensor, flat: Tensor) -> tuple[Tensor, Tensor]:
+        steps, packed = self._sections(payload, flat)
+        return steps, packed.view(torch.int8) if self._bits == 8 else unpack_nibbles(packed, flat.numel())
 
     def _sections(self, payload: Tensor, flat: Tensor) -> tuple[Tensor, Tensor]:
         blocks = block_count(flat.shape, self.block)
