@@ -28,6 +28,8 @@ LARGE = 50_000_000
 """Number of parameters from which no mean is cheap while the link has not been timed."""
 _BITS = 3.125
 """The bits of a weight in the compressed mean, with the scales of its blocks."""
+_ROUNDED_BITS = 8.125
+"""The same in the mean of gossip."""
 _CLEAR = 0.08
 """Seconds from which a probe of the link stands out from the delays of a busy machine."""
 _OF_RUN = 0.25
@@ -156,6 +158,11 @@ class MeanChoice(Carried):
                 steps_between = max(steps_between, _OF_RUN * step)
             self.last = self._best(steps_between, hurried)
         return self.last
+
+    def is_rounded_mean_cheap(self, step: int) -> bool:
+        """After :meth:`choose`, judge gossip's mean in eight bits as that in three bits is judged."""
+        allowed = SHARE * self._step_seconds * step / max(self._means, 1)
+        return is_compressed_cheap(self._bit_seconds * _ROUNDED_BITS / _BITS, allowed, self._replicas)
 
     def _best(self, steps_between: float, hurried: bool) -> Mean:
         fitter = self._fitter

@@ -163,6 +163,45 @@ def test_without_a_fitter_the_link_is_timed_once(name, tmp_path):
     assert (slow["final"] - exact).norm() < 0.005 * exact.norm()
 
 
+def test_gossip_saves_its_first_replica_amid_an_epoch_if_the_mean_is_costly(tmp_path):
+    class Own(Callback):
+        def __init__(self):
+            self.weights = {}
+
+        def on_train_batch_end(self, trainer, module, *_):
+            self.weights[trainer.global_step] = flat(module)
+
+    def fit(folder, mbit, path=None):
+        module, own = Regressor(large, gentle), Own()
+        strategy = FIXED["fast_gossip"][0](link=dopt.Link(mbit=mbit), link_step_seconds=1.0)
+        saves = [
+            ModelCheckpoint(folder, "{step}", every_n_train_steps=3, save_top_k=-1),
+            ModelCheckpoint(folder, "end-{step}", save_on_train_epoch_end=True, save_top_k=-1),
+        ]
+        made = trainer(
+            strategy, max_epochs=2, limit_train_batches=6, callbacks=[own, *saves], enable_checkpointing=True
+        )
+        made.fit(module, regression(512), ckpt_path=path)
+        return own.weights, flat(module)
+
+    def job(rank):
+        slow = fit(tmp_path, 1)
+        assert fit(tmp_path / "again", 1, tmp_path / "step=3.ckpt")[1].equal(slow[1])
+        fit(tmp_path / "faster", 16)
+        return slow
+
+    def saved(name):
+        return torch.cat([value.flatten() for value in torch.load(tmp_path / name)["state_dict"].values()]).double()
+
+    (first, final), (second, _) = on_ranks(job, timeout=240)
+    assert saved("step=3.ckpt").equal(first[3].double())
+    assert saved("step=12.ckpt").equal(final.double())
+    for name, step in (("end-step=6.ckpt", 6), ("faster/step=3.ckpt", 3)):
+        assert not saved(name).equal(first[step].double())
+        mean = (first[step] + second[step]) / 2
+        assert (saved(name) - mean).norm() < 0.005 * mean.norm()
+
+
 @pytest.mark.parametrize("name", FIXED)
 def test_the_forecast_chooses_the_same_mean_without_a_fitter(name):
     make, bits = FIXED[name]

@@ -29,6 +29,7 @@ _REMARKS = {
     Mean.COMPRESSED: " Validations and checkpoints had the mean of all replicas, sent in {} bits.",
     Mean.SHARED: " Validations and checkpoints during training had the model of the last rounds; the final one has every step.",
 }
+_OWN_REPLICA = " Checkpoints amid an epoch had the first replica, unless they followed a validation."
 
 
 class _Change(IntEnum):
@@ -111,6 +112,9 @@ class ConsensusModel:
         self.is_stopping: Callable[[], bool] = bool
         self._cheapest = Mean.EXACT
         """The cheapest model that has stood for the mean."""
+        self.wanted_at: int | None = None
+        """The last step that had a validation or ended an epoch. Its checkpoints hold the mean at any cost."""
+        self._has_saved_replica = False
         self._has_told_cost = False
         self._in_own_block = False
 
@@ -179,7 +183,17 @@ class ConsensusModel:
     @property
     def remark(self) -> str:
         """A sentence for the last line of a fit, with a space before it; empty if the mean was never avoided."""
-        return _REMARKS.get(self._cheapest, "").format("three" if self.engine.has_shared_model else "eight")
+        remark = _REMARKS.get(self._cheapest, "").format("three" if self.engine.has_shared_model else "eight")
+        return remark + _OWN_REPLICA if self._has_saved_replica else remark
+
+    def show_for_checkpoint(self) -> None:
+        """Do :meth:`show`, unless gossip's mean is too costly for a checkpoint amid an epoch. The module then keeps its replica."""
+        engine = self.engine
+        is_needed = self.wanted_at == engine.step or self.is_last_step() or engine.has_shared_model
+        if is_needed or not self.avoids_mean or engine.mean_choice.is_rounded_mean_cheap(engine.step):
+            self.show(read_only=True)
+        else:
+            self._has_saved_replica = True
 
     @property
     def compresses_final_mean(self) -> bool:
@@ -208,6 +222,7 @@ class ConsensusModel:
         began = time.perf_counter()
         sent_before = engine.world.ledger.overhead
         anchored = self.anchored
+        self.wanted_at = engine.step
         collected = _LaneMeans(engine, known=None if anchored else self.known)
 
         from_anchors: list[int] = []
