@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from benchmarks.stopwatch import cells
-from benchmarks.stopwatch.fit import ALONE, Method
+from benchmarks.stopwatch.fit import ALONE, ALONE_WITH_RULE, Method
 from benchmarks.stopwatch.jobs import JOBS
 from benchmarks.support import whole_runs
 from lightning_dopt import Link
@@ -16,13 +16,18 @@ def key(job: str, link: cells.Link) -> str:
     return f"{job}, forecast, {link.mbit}/{link.round_trip}"
 
 
+def _outside_steps(job: str, method: str) -> float:
+    """Return what the planner leaves out, as one machine has spent it: the start, validations and the writing of files."""
+    alone = cells.Fit(job, Method(ALONE_WITH_RULE if method == "slow_link" else ALONE)).result
+    assert alone is not None
+    return float(alone["seconds"] - alone["in batches"])
+
+
 def store(name: str) -> None:
     """Store the planner's choice and the seconds of each of its candidates, for all links."""
     job = JOBS[name]
     alone = cells.Fit(name, Method(ALONE)).result
     assert alone is not None
-    # The planner leaves out the computing that all methods share: the start, validations and the writing of files.
-    shared = alone["seconds"] - alone["in batches"]
     shapes = {weight: tensor.shape for weight, tensor in job.model().named_parameters()}
     for link in cells.LINKS:
         choice = choose(
@@ -36,7 +41,9 @@ def store(name: str) -> None:
             save_every=job.batches,
             copy_speed=COPY_SPEEDS["cpu"],
         )
-        seconds = {each.method: round(each.total_seconds + shared, 1) for each in choice.candidates}
+        seconds = {
+            each.method: round(each.total_seconds + _outside_steps(name, each.method), 1) for each in choice.candidates
+        }
         # The planner lists adaptive_ddp only where it would leave the eight bits of compressed_ddp.
         seconds.setdefault("adaptive_ddp", seconds["compressed_ddp"])
         found = {method: seconds[method] for method in ("ddp", "adaptive_ddp", "slow_link")}

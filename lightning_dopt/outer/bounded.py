@@ -364,8 +364,13 @@ def _distances(changes: Tensor, rounds: float) -> Tensor:
     It is the distance of all rounds at the present pace, which needs no state. The mean over the rows ignores the few large
     elements that rounding to 16 bits leaves.
     """
-    pace: Tensor = torch.linalg.vector_norm(changes.flatten(2), math.inf, dim=2).mean(1)
-    return pace.mul_(rounds / FAR)
+    rows = changes.flatten(2)
+    if rows.is_cpu:
+        # There the two extremes take a twentieth of the time of this norm.
+        largest = torch.maximum(rows.amax(2), rows.amin(2).neg_())
+    else:
+        largest = torch.linalg.vector_norm(rows, math.inf, dim=2)
+    return largest.mean(1).mul_(rounds / FAR)
 
 
 def _spare_shares(gains: Tensor | float) -> Tensor | float:

@@ -23,6 +23,7 @@ from lightning_dopt.engine.codec_ladder import CodecLadder, hops_of, launches_of
 from lightning_dopt.engine.forecast import Forecast, forecast
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form, settled
 from lightning_dopt.flat.slots import Field, Lane, buckets
+from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.sync.ladder import FRAGMENTS, Rung
 from lightning_dopt.sync.two_levels import quantized_bucket_mb
@@ -233,8 +234,15 @@ def _encoding(method: str, options: Options, run: Workload) -> float:
     copied = evidence.ENCODING[codec_of(method, options)] * run.count
     if method == "slow_link":
         sides = ((min(s[0], math.prod(s[1:])), math.prod(s)) for s in run.parameters.values() if len(s) > 1)
-        copied += evidence.LEVELLING * sum(side * size for side, size in sides)
+        copied += evidence.LEVELLING * _outer_steps(int(options.get("sync_every", 1))) * sum(side * size for side, size in sides)
     return 4 * copied / run.copy_speed
+
+
+def _outer_steps(every: int) -> int:
+    """Return how often a replica orthogonalizes each matrix in a round of so many steps."""
+    if every < BoundedNesterov.own_from:
+        return 1
+    return min(FRAGMENTS, every // BoundedNesterov.round_steps)
 
 
 def slow_link_rung(run: Workload, within: int = 1) -> Rung:

@@ -66,7 +66,7 @@ ENCODING |= {"int8": 18.0, "e3m0": 24.0, "sign": 18.0, "adaptive_ddp": 20.0}
 From the runs of ``python -m benchmarks.strategies.planned.choice``.
 Those of ``drive``, ``int8``, ``sign`` and ``adaptive_ddp`` are estimates."""
 
-START_HOPS, EVALUATION_HOPS, DESCENT = 150, 60, 3.0
+START_HOPS, EVALUATION_HOPS, DESCENT = 60, 20, 2.0
 """The latencies that the start of a fit takes, and each validation with its checkpoint; and the messages in eight bits that
 ``adaptive_ddp`` sends until it has found its codec: ``python -m benchmarks.stopwatch``."""
 
