@@ -216,8 +216,8 @@ class Packing:
         """Sum one message over the ranks, for linear codecs; see :meth:`Compressor.rounds`.
 
         The mean is written to ``out`` if given. With ``moved = (tensor, factor)`` the contribution of this rank, times the factor,
-        is added to that tensor, which may be ``value`` itself; an empty tensor is returned instead of the contribution. For ``held``
-        see :class:`Room`.
+        is added to that tensor, which may be ``value`` itself; an empty tensor is returned instead of the contribution.
+        For ``held`` see :class:`Room`.
 
         Pieces with the same class of compressor are batched (:meth:`Compressor.rounds_many`), and simultaneous sums are joined to
         one vector. The state of a piece is stored under the index of its first tensor.

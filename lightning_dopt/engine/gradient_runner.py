@@ -267,12 +267,15 @@ class GradientRunner:
             is_last = self._sent == len(self.order)
             if is_last and self._flags_changed is not None:
                 self.alarm.write(live, raised=self._flags_changed())
+            world = lane.channel.world.whole or lane.channel.world
+            # This also holds after backward, since another rank may have sent the same bucket from a hook.
+            takes_hops = self._missing and world.can_block
+            if takes_hops:
+                world.run(self._hops.before_send(lane))
             self.convoy.admit(lane.channel)
             lane.send(self.step, self.runner.rounds)
             self.convoy.depart_if_full()
-            world = lane.channel.world.whole or lane.channel.world
-            # This also runs after backward, since another rank may have sent the same bucket from a hook.
-            if self._missing and world.can_block:
+            if takes_hops:
                 world.run(self._hops.after_send(lane))
 
     def _scan(self, bucket: int) -> None:

@@ -33,8 +33,7 @@ class _Travelling:
 
     def is_due(self, lag: float) -> bool:
         """Return whether the hop has had its time. If it takes longer, the link is slower than backward, and busy meanwhile."""
-        flight = self.lane.flights[-1]
-        is_inside = flight.pending is not None and self.lane.channel.is_inside(flight.done)
+        is_inside = self.lane.channel.begins_inside and self.lane.flights[-1].is_on_first_hop
         return is_inside or (self.launched is not None and self.behind >= max(self.launched / 2, lag))
 
 
@@ -51,8 +50,22 @@ class Hops:
         self._lag = lag
         self._travelling: list[_Travelling] = []
 
+    def before_send(self, lane: LaneRunner) -> Comm[None]:
+        """Advance the earlier buckets now if they take short sums within the machine, which would queue behind this bucket."""
+        if lane.channel.transfers.sums_in is not None:
+            yield from self._advance_earlier(lane)
+
     def after_send(self, lane: LaneRunner) -> Comm[None]:
-        """Start the next hop of the earlier buckets that are due."""
+        """Advance the earlier buckets, unless :meth:`before_send` has, and begin to follow this one."""
+        if lane.channel.transfers.sums_in is None:
+            yield from self._advance_earlier(lane)
+        self._travelling.append(_Travelling(lane))
+        self._travelling = [each for each in self._travelling if _has_more_to_send(each.lane)]
+        for each in self._travelling:
+            each.note_launch()
+
+    def _advance_earlier(self, lane: LaneRunner) -> Comm[None]:
+        """Start the next hop of those that are due."""
         # The newest has the shortest wait, and then keeps the link busy during the longer ones.
         for earlier in reversed(self._travelling):
             if earlier.launched is not None:
@@ -60,11 +73,8 @@ class Hops:
             if earlier.is_due(self._lag):
                 earlier.behind = 0
                 yield from earlier.lane.flights[-1].advance()
+                yield from earlier.lane.leave_site()
                 self._convoy.depart_if_full()
-        self._travelling.append(_Travelling(lane))
-        self._travelling = [each for each in self._travelling if _has_more_to_send(each.lane)]
-        for each in self._travelling:
-            each.note_launch()
 
 
 def complete(lanes: Sequence[LaneRunner], convoy: Convoy) -> Comm[None]:
@@ -76,6 +86,7 @@ def complete(lanes: Sequence[LaneRunner], convoy: Convoy) -> Comm[None]:
     while sending := [lane for lane in lanes if _has_more_to_send(lane)]:
         for lane in sending:
             yield from lane.flights[-1].advance()
+            yield from lane.leave_site()
             convoy.depart_if_full()
         convoy.depart()
     flights = [lane.flights[-1] for lane in lanes if _may_advance(lane)]

@@ -541,8 +541,9 @@ class LaneRunner:
 
     def leave_site(self) -> Comm[None]:
         """If the newest message is being averaged inside its site, wait for that, so that it begins to cross the link."""
-        if self.channel.begins_inside and self.flights and self.flights[-1].is_on_first_hop:
-            yield from self.flights[-1].advance()
+        for flight in self.flights[-1:]:
+            while flight.pending is not None and not flight.is_complete and self.channel.is_inside(flight.done):
+                yield from flight.advance()
 
     def advance(self, step: int) -> Comm[None]:
         """Wait for the hops that are due, and start the next ones, so that they travel while training continues."""

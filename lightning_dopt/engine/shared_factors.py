@@ -61,6 +61,7 @@ class SharedFactorsChannel(Channel):
 
     @override
     def is_inside(self, hop: int) -> bool:
+        # The mean of the bucket comes first, and then each sum begins inside.
         hops_of_sum = self.hops // self.encoder.compressor.sums_per_message
         return hop == 0 or (hop - 1) % hops_of_sum == 0
 

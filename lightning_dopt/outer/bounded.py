@@ -364,13 +364,16 @@ def _distances(changes: Tensor, rounds: float) -> Tensor:
     It is the distance of all rounds at the present pace, which needs no state. The mean over the rows ignores the few large
     elements that rounding to 16 bits leaves.
     """
-    rows = changes.flatten(2)
+    return _largest(changes.flatten(2)).mean(1).mul_(rounds / FAR)
+
+
+def _largest(rows: Tensor) -> Tensor:
+    """Return the largest magnitude along the last dimension."""
     if rows.is_cpu:
-        # There the two extremes take a twentieth of the time of this norm.
-        largest = torch.maximum(rows.amax(2), rows.amin(2).neg_())
-    else:
-        largest = torch.linalg.vector_norm(rows, math.inf, dim=2)
-    return largest.mean(1).mul_(rounds / FAR)
+        # There the two extremes take a twentieth of the time of the norm.
+        return torch.maximum(rows.amax(-1), rows.amin(-1).neg_())
+    norms: Tensor = torch.linalg.vector_norm(rows, math.inf, dim=-1)
+    return norms
 
 
 def _spare_shares(gains: Tensor | float) -> Tensor | float:

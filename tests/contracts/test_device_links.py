@@ -11,6 +11,7 @@ from lightning.pytorch.callbacks import LambdaCallback
 import lightning_dopt as dopt
 from benchmarks.gpu import advised
 from benchmarks.gpu.advised import ONE_WAY, STEP, Layers
+from lightning_dopt._earlier.rules import Rules
 from lightning_dopt.compress import Adaptive
 from lightning_dopt.engine.convoy import Convoy
 from tests.support.device_tools import DEVICE, MARKS, device_ranks, faults
@@ -125,6 +126,18 @@ def test_convoys_leave_during_backward_and_change_no_bit(device, codec, servers,
     assert faults(device, servers * devices, alone_and_together, codec, devices, checksum) == (set(), {})
 
 
+def early_messages(place, in_shares):
+    module = Uneven()
+    with knowing(0), mock.patch.object(dopt.Engine, "rules", Rules(gradients_in_shares=in_shares)):
+        fit(place, "rank 4", module, 3, devices=2)
+    return module.early[-1]
+
+
+def test_dividing_low_ranks_delays_no_message(device):
+    divided, whole = (device.run(early_messages, 4, DEVICE, in_shares)[0] for in_shares in (True, False))
+    assert divided == whole > 20
+
+
 class Working(Layers):
     """Keeps the device busy in each step, long after the host has launched it."""
 
@@ -150,8 +163,8 @@ def test_the_rungs_cost_a_gpu_no_more_memory_traffic_than_compressed_ddp(device)
         rows = device.run(advised.figures, 4, DEVICE, name, 256, 2)
         return max(row["memory traffic for each weight and step"] for row in rows)
 
-    assert 50 < traffic("adaptive_ddp") < min(86, 1.01 * traffic("compressed_ddp"))
-    assert 50 < traffic("rank 4 with TF32") <= 110
+    assert 50 < traffic("adaptive_ddp") < min(78, 1.01 * traffic("compressed_ddp"))
+    assert 50 < traffic("rank 4 with TF32") <= 90
 
 
 @pytest.mark.parametrize("name", ["slow_link", "adaptive_ddp on a slow link"])

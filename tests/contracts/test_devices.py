@@ -50,6 +50,20 @@ def simulation(plan, device):
     return dopt.Simulation(plan, world_size(plan), init, backward, accepted(plan))
 
 
+def decoded_into(place, codec, count):
+    payload = codec.encode(drawn((count,), 0, "cpu"))
+    expected, found = torch.zeros(count), torch.full((count,), torch.nan, device=DEVICE)
+    codec.decode_add(payload, expected, 1 / 3)
+    codec.decode_into(payload.to(DEVICE), found, 1 / 3)
+    return expected.equal(found.cpu())
+
+
+@pytest.mark.parametrize("count", [5, 512, 777])
+@pytest.mark.parametrize("codec", [dopt.Int8(), dopt.Int4()], ids=repr)
+def test_a_device_that_writes_a_message_gets_the_bits_of_a_host_that_adds_it(device, codec, count):
+    assert device.run(decoded_into, 1, DEVICE, codec, count) == [True]
+
+
 def by_host(state):
     """As Lightning loads a checkpoint."""
     file = io.BytesIO()

@@ -234,7 +234,11 @@ def _encoding(method: str, options: Options, run: Workload) -> float:
     copied = evidence.ENCODING[codec_of(method, options)] * run.count
     if method == "slow_link":
         sides = ((min(s[0], math.prod(s[1:])), math.prod(s)) for s in run.parameters.values() if len(s) > 1)
-        copied += evidence.LEVELLING * _outer_steps(int(options.get("sync_every", 1))) * sum(side * size for side, size in sides)
+        copied += (
+            evidence.LEVELLING
+            * _outer_steps(int(options.get("sync_every", 1)))
+            * sum(side * size for side, size in sides)
+        )
     return 4 * copied / run.copy_speed
 
 
