@@ -35,10 +35,10 @@ from .._common.wording import listed
 from .._common.workers import Bar
 from .._earlier import images as earlier
 from .._earlier.runs import RULES
-from . import labels, lists, reading, shard_rows
+from . import labels, reading, shard_rows
 from .images import ENTRY, hash_of
 
-_VERSION = 5
+_VERSION = 6
 """Raise it when the same shard may give another index."""
 _CHUNK = 32
 """Rows that are in memory at once. Without ``check``, only the first so many are decoded."""
@@ -224,7 +224,7 @@ def _samples(entry: Entry, plain: Path, options: Options, about: About) -> Itera
         about.columns |= {name: roles.get(name) or about.columns.get(name, "unused columns") for name in row}
         if path and not image:
             about.others[path] = f"{key_of(str(Path(path).parent))}/{Path(path).name}"
-            if labels.is_table(path) or lists.is_list(path):
+            if shard_rows.is_unpacked(path):
                 atomic.write(_folder(entry, options) / about.others[path], *row.values())
             continue
         about.rows += 1

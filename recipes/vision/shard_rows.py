@@ -10,6 +10,7 @@ from typing import Any, BinaryIO
 
 from .._common.data_sets import tar
 from .._common.data_sets.formats import format_of, table_rows
+from .._common.unread import may_list
 from . import labels, lists
 from .reading import is_image
 
@@ -40,9 +41,14 @@ def rows(file: Path, columns: Sequence[str] | None) -> Iterator[dict[str, Any]]:
             return
         for member in members:
             key, ending = posixpath.splitext(member.name)
-            is_read = is_image(ending) or labels.is_table(member.name) or lists.is_list(member.name)
+            is_read = is_image(ending) or is_unpacked(member.name)
             content = member.read(stream) if is_read else None
             yield {"__key__": key, "__path__": member.name, ending[1:]: content}
+
+
+def is_unpacked(path: str) -> bool:
+    """Check whether a file of an archive may name labels or splits, so that it is judged by its content as in a folder."""
+    return labels.is_table(path) or lists.is_list(path) or may_list(posixpath.basename(path))
 
 
 def _columns(files: dict[str, tar.Member], stream: BinaryIO, wanted: Sequence[str]) -> dict[str, Any]:

@@ -54,7 +54,7 @@ def data_sets(draw) -> tuple[list[dict], dict[str, bytes]]:
 def write_shards(folder: Path, rows: list[dict], ending: str) -> None:
     """In the tar files all labels come after all images."""
     (folder / "data").mkdir(parents=True)
-    for split in {row["split"] for row in rows}:
+    for split in sorted({row["split"] for row in rows}):
         for number in range(2):
             own = [row for row in rows if row["split"] == split][number::2]
             file = folder / f"data/{split}-{number:05}-of-00002.{ending}"

@@ -102,7 +102,7 @@ def test_images(truth: list, data) -> None:
             place = draw(st.sampled_from(["", "meta/", "../", "../splits/"]))
             ending = draw(st.sampled_from([".txt", ".txt", "list01.txt", ".csv", ".yaml", ""]))
             line = draw(st.sampled_from(["{}", "{}.png", "{}.png 3", "./{}.png\t1"]))
-            for use in {split for *_, split in truth}:
+            for use in sorted({split for *_, split in truth}):  # the order of a set would change the draws
                 file = f"{root}/{place}{draw(st.sampled_from(SPELLINGS[use]))}{ending}"
                 write(file, [line.format(names[number]) for number, _, split in truth if split == use])
         elif layout == "table":

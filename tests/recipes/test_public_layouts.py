@@ -191,6 +191,24 @@ def test_lists_in_json_stop_a_run(path: str, files: dict) -> None:
     assert images(path) == expected
 
 
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("ood_test.yaml", "abbey/103\nhot dog/104"),
+        ("val.json", json.dumps({"images": [{"id": 1, "file_name": "103.jpg"}]})),
+        ("annotations.json", json.dumps([{"file": "103.jpg", "set": "test"}])),
+    ],
+    ids=["yaml", "named", "described"],
+)
+def test_a_list_that_stops_a_run_from_a_folder_stops_one_from_its_archive(name: str, content: str) -> None:
+    save("images/{name}/10{k}.jpg")
+    write(f"set/{name}", content)
+    for path in ("set", shutil.make_archive("all", "tar", ".", "set")):
+        with pytest.raises(ValueError, match=f"{name} may have splits") as raised:
+            images(path)
+        assert images(path, **advised(raised.value)) == truth(val="train", test="train")
+
+
 def test_json_files_about_other_things_stop_no_run() -> None:
     save("images/{name}/test_{k}.jpg")
     write("set/images/abbey/test_0.json", json.dumps({"imagePath": "test_0.jpg"}))
@@ -198,6 +216,9 @@ def test_json_files_about_other_things_stop_no_run() -> None:
     for split in ("train", "test"):
         write(f"set/{split}.json", json.dumps([{"id": 1, "text": "another set"}]))
     assert images("set/images") == truth(val="train", test="train")
+    for split in ("train", "test"):  # among the data, such a pair would be in doubt by its names
+        Path(f"set/{split}.json").unlink()
+    assert images(shutil.make_archive("all", "tar", ".", "set")) == truth(val="train", test="train")
 
 
 def test_another_fold_or_none_can_be_chosen() -> None:
