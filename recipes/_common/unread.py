@@ -45,7 +45,7 @@ def beside(root: Path) -> list[Path]:
         f"{glob.escape(name)}/{below}" for name in filter(_NEIGHBOR.fullmatch, neighbors) for below in ("*", "*/*")
     ]
     names = neighbors + [name for pattern in patterns for name in glob.glob(pattern, root_dir=parent)]
-    return [parent / name for name in sorted(names) if may_list(name) and (parent / name).is_file()]
+    return [parent / name for name in sorted(names) if _may_list(name) and (parent / name).is_file()]
 
 
 def unread_lists(inside: Collection[Path], near: Iterable[Path], are_data: Callable[[set[str]], object]) -> list[Path]:
@@ -56,7 +56,7 @@ def unread_lists(inside: Collection[Path], near: Iterable[Path], are_data: Calla
         near: Files next to it.
         are_data: Checks whether the words of a file name examples.
     """
-    named = names_of_splits(file.stem for file in inside if may_list(str(file)))
+    named = names_of_splits(file.stem for file in inside if _may_list(str(file)))
     is_pair = len(set(named.values())) > 1
 
     def may_have_splits(file: Path) -> bool:
@@ -72,8 +72,13 @@ def unread_lists(inside: Collection[Path], near: Iterable[Path], are_data: Calla
         holds_out = of_name & {"val", "test"} or "test" in kinds.values() or len(set(kinds.values())) > 1
         return bool((is_named or holds_out) and are_data(set(words)))
 
-    files = sorted((file for file in {*inside, *near} if may_list(str(file))), key=lambda file: (len(file.parts), file))
-    return list(filter(may_have_splits, files[:_MOST]))
+    return list(filter(may_have_splits, candidates({*inside, *near})))
+
+
+def candidates(files: Iterable[Path]) -> list[Path]:
+    """Return the files that :func:`unread_lists` opens, by their names and those of their folders."""
+    found = [file for file in files if _may_list(str(file))]
+    return sorted(found, key=lambda file: (len(file.parts), file))[:_MOST]
 
 
 def _words_in(file: Path) -> list[str] | None:
@@ -83,8 +88,7 @@ def _words_in(file: Path) -> list[str] | None:
     return None
 
 
-def may_list(name: str) -> bool:
-    """Check whether a file has a name for which :func:`unread_lists` would look into it."""
+def _may_list(name: str) -> bool:
     path = Path(name)
     if suffix(path) not in _TEXTS + _OTHERS:
         return False

@@ -77,7 +77,7 @@ class About:
     keys: list[str] = field(default_factory=list)
     """The path of each image in the archive of a folder. Without ``needs_labels``, the key of each row of any shard."""
     others: dict[str, str] = field(default_factory=dict)
-    """The other files of such an archive, with their places next to the index. Only tables are written there."""
+    """The other files of such an archive, with their places next to the index. Only tables and lists are written there."""
 
 
 class Index:
@@ -209,6 +209,12 @@ def _look(sample: _Sample) -> reading.Look | str:
         return str(error).strip(" ()")
 
 
+def _place_of_copy(member: Path) -> str:
+    """Return where a file of an archive is copied. Its folders stay, since they may name a split or a fold."""
+    inner = (part for part in member.parts if part not in ("..", member.anchor))
+    return "/".join(["unpacked", *inner])
+
+
 def _samples(entry: Entry, plain: Path, options: Options, about: About) -> Iterator[_Sample]:
     """Take the image, the class and the split from each row, and note the rest."""
     shared = partitions(entry.file.parts if options.rules > 1 else ())
@@ -223,9 +229,10 @@ def _samples(entry: Entry, plain: Path, options: Options, about: About) -> Itera
         roles = {image: "inputs", label: "labels"}
         about.columns |= {name: roles.get(name) or about.columns.get(name, "unused columns") for name in row}
         if path and not image:
-            about.others[path] = f"{key_of(str(Path(path).parent))}/{Path(path).name}"
-            if shard_rows.is_unpacked(path):
-                atomic.write(_folder(entry, options) / about.others[path], *row.values())
+            about.others[path] = _place_of_copy(Path(path))
+            (table,) = row.values()
+            if table is not None:
+                atomic.write(_folder(entry, options) / about.others[path], table)
             continue
         about.rows += 1
         about.has_images |= image is not None

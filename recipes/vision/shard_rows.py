@@ -10,7 +10,7 @@ from typing import Any, BinaryIO
 
 from .._common.data_sets import tar
 from .._common.data_sets.formats import format_of, table_rows
-from .._common.unread import may_list
+from .._common.unread import candidates
 from . import labels, lists
 from .reading import is_image
 
@@ -39,16 +39,22 @@ def rows(file: Path, columns: Sequence[str] | None) -> Iterator[dict[str, Any]]:
                 images = {field: member.read(stream) for field, member in files.items() if is_image(field)}
                 yield _columns(files, stream, wanted) | images | {"__key__": key}
             return
+        unpacked = _about_images([member.name for member in members])
         for member in members:
             key, ending = posixpath.splitext(member.name)
-            is_read = is_image(ending) or is_unpacked(member.name)
+            is_read = is_image(ending) or member.name in unpacked
             content = member.read(stream) if is_read else None
             yield {"__key__": key, "__path__": member.name, ending[1:]: content}
 
 
-def is_unpacked(path: str) -> bool:
-    """Check whether a file of an archive may name labels or splits, so that it is judged by its content as in a folder."""
-    return labels.is_table(path) or lists.is_list(path) or may_list(posixpath.basename(path))
+def _about_images(names: Sequence[str]) -> set[str]:
+    """Return the files of an archive that may name labels or splits, and that would be opened in its folder."""
+    images = labels.file_names(filter(is_image, names))
+    others = {Path(name): name for name in names if not is_image(name)}
+    tables = {name for name in others.values() if labels.is_table(name) or lists.is_list(name)}
+    # A file with the name of an image describes that image alone.
+    unread = candidates(file for file in others if file.stem.casefold() not in images)
+    return tables.union(others[file] for file in unread)
 
 
 def _columns(files: dict[str, tar.Member], stream: BinaryIO, wanted: Sequence[str]) -> dict[str, Any]:

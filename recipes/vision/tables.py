@@ -19,6 +19,7 @@ from . import lists
 from .labels import Finder, LabelTable, Row, file_names, is_table, naming_images, tables_among
 
 _PRECEDENCE = ("train", None, "val", "test")
+_ADVICE = "list their paths in train.txt and test.txt"
 
 
 class Tables:
@@ -95,6 +96,7 @@ class Tables:
         chosen = [pair for file in folds for pair in rows[file]]
         if not of_folders and len({split for _, split in chosen}) < 2:
             self._refuse_unread({*folds, *(table.file for table in tables if table.label)})
+            self._account.refuse_unread([self._others[each.file] for each in tables if self._holds_out(each)], _ADVICE)
         if not of_folders and not chosen and self._account.split_by is None:
             chosen = self._by_prefixes()
         return dict(sorted(chosen, key=lambda pair: _PRECEDENCE.index(split_of(pair[1]))))
@@ -119,7 +121,14 @@ class Tables:
             for files in (self._others, self._beside)
         )
         found = [self._others.get(file, file) for file in unread_lists(inside, near, are_images)]
-        self._account.refuse_unread(found, "list their paths in train.txt and test.txt")
+        self._account.refuse_unread(found, _ADVICE)
+
+    def _holds_out(self, table: LabelTable) -> bool:
+        """Check for a table such as ``test/labels.csv`` that names images outside its folder."""
+        folder = self._others.get(table.file, "").rpartition("/")[0]
+        if not table.fitting or split_of(folder.rpartition("/")[2], alone=True) not in ("val", "test"):
+            return False
+        return not any(name.startswith(f"{folder}/") for name in self._names)
 
     def complete(self, places: dict[str, Place], classes: Collection[str], tables: Sequence[LabelTable]) -> None:
         """Give the held-out images that lie in no folder of a class the class that a table has.

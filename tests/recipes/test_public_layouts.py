@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import tarfile
 from pathlib import Path
 
 import numpy as np
@@ -191,22 +192,67 @@ def test_lists_in_json_stop_a_run(path: str, files: dict) -> None:
     assert images(path) == expected
 
 
+def folder_and_archives() -> list[str]:
+    return ["set", shutil.make_archive("all", "tar", ".", "set"), shutil.make_archive("flat", "tar", "set")]
+
+
 @pytest.mark.parametrize(
     ("name", "content"),
     [
-        ("ood_test.yaml", "abbey/103\nhot dog/104"),
+        ("ood_test.yaml", ["abbey/103", "hot dog/104"]),
         ("val.json", json.dumps({"images": [{"id": 1, "file_name": "103.jpg"}]})),
-        ("annotations.json", json.dumps([{"file": "103.jpg", "set": "test"}])),
+        ("annotations/instances.json", json.dumps([{"file": "103.jpg", "set": "test"}])),
+        ("splits/test/a.txt", ["abbey/103.jpg"]),
+        ("meta/test/a.csv", [{"file": "abbey/103.jpg", "label": "abbey"}]),
+        ("test/labels.csv", ["file,label", *listed("{name}/10{k}.jpg,{name}")]),
     ],
-    ids=["yaml", "named", "described"],
 )
-def test_a_list_that_stops_a_run_from_a_folder_stops_one_from_its_archive(name: str, content: str) -> None:
+def test_a_list_that_cannot_be_followed_stops_a_run_from_a_folder_and_from_its_archive(name: str, content) -> None:
     save("images/{name}/10{k}.jpg")
     write(f"set/{name}", content)
-    for path in ("set", shutil.make_archive("all", "tar", ".", "set")):
+    for path in folder_and_archives():
         with pytest.raises(ValueError, match=f"{name} may have splits") as raised:
             images(path)
         assert images(path, **advised(raised.value)) == truth(val="train", test="train")
+
+
+def test_a_table_among_the_images_of_a_folder_named_test_stops_no_run() -> None:
+    save("test/10{k}.jpg")
+    write("set/test/labels.csv", ["file,label", *listed("10{k}.jpg,{name}")])
+    assert images("set/test") == truth(val="train", test="train")
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"splits/0/train": ("train", "val"), "splits/0/test": ("test",), "splits/1/train": ("test",)},
+        {"lists/train": ("train", "val", "test"), "meta/test": ("test",)},
+    ],
+    ids=["the first fold", "the held-out split"],
+)
+def test_lists_that_disagree_are_followed_in_an_archive_as_in_its_folder(files: dict) -> None:
+    save("images/{name}/10{k}.jpg")
+    for name, splits in files.items():
+        write(f"set/{name}.txt", listed("{name}/10{k}.jpg", *splits))
+    for path in folder_and_archives():
+        assert images(path) == truth(val="train")
+
+
+def test_the_lists_of_an_archive_are_copied_into_the_cache_wherever_their_paths_lead() -> None:
+    expected = food()
+    with tarfile.open("all.tar", "w") as archive:
+        archive.add("set", "../../../../outside")
+    assert images("all.tar", cache="a/b/cache") == expected
+    copies = [file for file in Path().rglob("test.txt") if file.parts[0] != "set"]
+    assert [file.parts[-4:-1] for file in copies] == [("unpacked", "outside", "meta")]
+
+
+def test_the_notes_on_single_images_are_not_copied_from_an_archive() -> None:
+    save("images/{name}/10{k}.jpg")
+    for name in listed("set/labels/10{k}.txt"):
+        write(name, "0 0.5 0.5 1 1")
+    assert images(shutil.make_archive("all", "tar", ".", "set")) == truth(val="train", test="train")
+    assert not list(Path(".cache").rglob("10*.txt"))
 
 
 def test_json_files_about_other_things_stop_no_run() -> None:
