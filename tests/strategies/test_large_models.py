@@ -1,5 +1,6 @@
 """The defaults of ``slow_link`` for large models: cheap validations and ends, nodes as replicas, and signals in long rounds."""
 
+import copy
 import logging
 import os
 import signal
@@ -12,6 +13,7 @@ import pytest
 import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.plugins import TorchCheckpointIO
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch import nn
 
@@ -200,6 +202,27 @@ def test_gossip_saves_its_first_replica_amid_an_epoch_if_the_mean_is_costly(tmp_
         assert not saved(name).equal(first[step].double())
         mean = (first[step] + second[step]) / 2
         assert (saved(name) - mean).norm() < 0.005 * mean.norm()
+
+
+def test_a_plugin_that_reads_the_first_replica_later_gets_a_copy(tmp_path):
+    class Keeps(TorchCheckpointIO):
+        def save_checkpoint(self, checkpoint, path, storage_options=None):
+            if str(path).endswith("step=3.ckpt"):
+                kept.append((checkpoint["state_dict"], copy.deepcopy(checkpoint["state_dict"])))
+            super().save_checkpoint(checkpoint, path, storage_options)
+
+    kept = []
+
+    def job(rank):
+        strategy = FIXED["fast_gossip"][0](link=dopt.Link(mbit=1), link_step_seconds=1.0)
+        saves = ModelCheckpoint(tmp_path, every_n_train_steps=3)
+        made = trainer(strategy, max_steps=5, callbacks=[saves], enable_checkpointing=True, plugins=[Keeps()])
+        made.fit(Regressor(large, gentle), regression(512))
+        assert strategy.consensus._has_saved_replica
+        return kept
+
+    [(later, at_once)], _ = on_ranks(job, timeout=240)
+    torch.testing.assert_close(later, at_once, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("name", FIXED)
