@@ -234,11 +234,8 @@ def _encoding(method: str, options: Options, run: Workload) -> float:
     copied = evidence.ENCODING[codec_of(method, options)] * run.count
     if method == "slow_link":
         sides = ((min(s[0], math.prod(s[1:])), math.prod(s)) for s in run.parameters.values() if len(s) > 1)
-        copied += (
-            evidence.LEVELLING
-            * _outer_steps(int(options.get("sync_every", 1)))
-            * sum(side * size for side, size in sides)
-        )
+        per_outer_step = evidence.ORTHOGONALIZING * sum(side * size for side, size in sides)
+        copied += per_outer_step * _outer_steps(int(options.get("sync_every", 1)))
     return 4 * copied / run.copy_speed
 
 

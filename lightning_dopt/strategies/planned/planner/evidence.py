@@ -70,8 +70,8 @@ START_HOPS, EVALUATION_HOPS, DESCENT = 60, 20, 2.0
 """The latencies that the start of a fit takes, and each validation with its checkpoint; and the messages in eight bits that
 ``adaptive_ddp`` sends until it has found its codec: ``python -m benchmarks.stopwatch``."""
 
-LEVELLING = 0.25
-"""The same for the isotropic change of a matrix, for each element of its shorter side: ten operations per element and side."""
+ORTHOGONALIZING = 0.25
+"""The same for orthogonalizing the change of a matrix, for each element of its shorter side: ten operations per element and side."""
 
 ENCODING_SPEED = Measured(
     0.5, 1.0, 3.0, "`python -m benchmarks.compress.compressors`: 1 to 124 million elements, with and without C"
