@@ -219,7 +219,9 @@ def test_a_list_that_cannot_be_followed_stops_a_run_from_a_folder_and_from_its_a
 def test_a_table_among_the_images_of_a_folder_named_test_stops_no_run() -> None:
     save("test/10{k}.jpg")
     write("set/test/labels.csv", ["file,label", *listed("10{k}.jpg,{name}")])
-    assert images("set/test") == truth(val="train", test="train")
+    expected = truth(val="train", test="train")
+    assert images("set/test") == expected
+    assert images(shutil.make_archive("all", "tar", "set", "test"), split="test") == expected
 
 
 @pytest.mark.parametrize(
