@@ -71,7 +71,7 @@ START_HOPS, EVALUATION_HOPS, DESCENT = 60, 20, 2.0
 ``adaptive_ddp`` sends until it has found its codec: ``python -m benchmarks.stopwatch``."""
 
 ORTHOGONALIZING = 0.25
-"""The same for orthogonalizing the change of a matrix, for each element of its shorter side: ten operations per element and side."""
+"""The same for orthogonalizing a matrix, for each element of its shorter side: ten operations per element and side."""
 
 ENCODING_SPEED = Measured(
     0.5, 1.0, 3.0, "`python -m benchmarks.compress.compressors`: 1 to 124 million elements, with and without C"
