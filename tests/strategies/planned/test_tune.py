@@ -15,6 +15,7 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 import lightning_dopt as dopt
 from lightning_dopt import Link, Plan, ReplicaStrategy
 from lightning_dopt.cli import BadInputError, run
+from lightning_dopt.engine.codec_ladder import CODECS
 from lightning_dopt.engine.forecast import forecast, square_layers
 from lightning_dopt.engine.forecast.closed_form import closed_form
 from lightning_dopt.strategies.planned.planner import Candidate, Choice, Workload, choose, cost, evidence, report
@@ -190,6 +191,18 @@ def test_nodes_become_sites() -> None:
     two = cost.candidate(sites.method, options, Workload(2, LARGE, 50_000, link, 2.0))
     assert (sites.seconds_per_step, sites.loss) == (two.seconds_per_step, two.loss)
     assert "sites" in choose(16, LARGE, 50_000, link, 2.0).dropped
+
+
+@pytest.mark.parametrize("method", ["powersgd", "adaptive_ddp"])
+def test_a_step_waits_for_the_factors_of_a_table_that_leaves_last(method):
+    """The table has half of the weights, and a far smaller share of the factors. Backward hides all other buckets."""
+    table = (16_384, 1024)
+    shapes = {"table": table} | {f"layer {k}": (512, 512) for k in range(64)}
+    workload = Workload(2, shapes, 1000, Link(50), 1.0, copy_speed=math.inf)
+    codec = dopt.LowRank(4) if method == "powersgd" else CODECS[cost.settled_ladder(workload).rung]
+    assert isinstance(codec, dopt.LowRank)
+    waiting = cost.candidate(method, {}, workload).seconds_per_step - workload.step_seconds
+    assert waiting == pytest.approx(evidence.TRANSFER.likely * workload.link.transfer(codec.payload_bytes(table)))
 
 
 def test_ranges_take_every_uncertain_number_at_its_end() -> None:

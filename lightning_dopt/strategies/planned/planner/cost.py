@@ -19,7 +19,7 @@ from lightning_dopt.comm.link import Link
 from lightning_dopt.compress import LowRank
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine import mean_choice, shared_model
-from lightning_dopt.engine.codec_ladder import CodecLadder, hops_of, launches_of
+from lightning_dopt.engine.codec_ladder import CODECS, CodecLadder, hops_of, launches_of
 from lightning_dopt.engine.forecast import Forecast, forecast
 from lightning_dopt.engine.forecast.closed_form import ClosedForm, closed_form, settled
 from lightning_dopt.flat.slots import Field, Lane, buckets
@@ -324,13 +324,22 @@ def _gradients(method: str, options: Options, run: Workload) -> tuple[float, tup
     if method == "adaptive_ddp":
         latency = whole - run.link.transfer(int(message.bytes_per_step))
     parts = _buckets(method, run)
-    first, last = parts[-1].numel / run.count, parts[0].numel / run.count
+    first, last = parts[-1].numel / run.count, _share_of_bytes(method, run, len(parts[0].fields))
     # Each launch pays the latency. Only encoded messages travel together.
     launches = len(parts) if method in ("ddp", "powersgd") else launches_of(whole - latency, latency, len(parts))
     busy = whole + (launches - 1) * latency
     backward = evidence.BACKWARD * run.step_seconds if run.backward_seconds is None else run.backward_seconds
     waiting = max(busy - (1 - first) * backward, latency + last * (whole - latency))
     return message.bytes_per_step, (waiting, waiting, busy)  # a busy processor may hide nothing
+
+
+def _share_of_bytes(method: str, run: Workload, tensors: int) -> float:
+    """Return the share of a step's bytes that the first so many tensors have. Factors shrink large matrices the most."""
+    sizes = [math.prod(shape) for shape in run.parameters.values()]
+    if method in ("adaptive_ddp", "powersgd"):
+        codec = LowRank(4) if method == "powersgd" else CODECS[settled_ladder(run).rung]
+        sizes = [codec.payload_bytes(shape) for shape in run.parameters.values()]
+    return sum(sizes[:tensors]) / sum(sizes)
 
 
 def _message(method: str, run: Workload) -> ClosedForm:
