@@ -51,12 +51,12 @@ EXTENSIONS = {
 CEILINGS = {
     "core": 44_908,
     "hosted runs": 16_558,
-    "tools": 14_039,
+    "tools": 14_042,
     "split models": 10_715,
     "command": 9_915,
-    "other research": 8_370,
+    "other research": 8_368,
     "other loops": 2_860,
-    "lists of names": 680,
+    "lists of names": 679,
 }
 """The most lines of code in each part; docstrings and comments are free. To raise one, lower another."""
 ALL_LINES = 108_045

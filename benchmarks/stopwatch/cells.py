@@ -19,7 +19,7 @@ AS_GOOD = 1.03
 """A loss is as good as DDP's up to this multiple of it."""
 REPEATED, RUNS = "resnet", (1, 2, 3)
 """The job with cells that have several runs, and the numbers of these."""
-SHORT = 5
+SHORT = 20
 """The optimizer steps from which the time of DDP without a hook is extended on a slow link, where each takes seconds."""
 
 
@@ -87,12 +87,15 @@ def cell(job: str, method: Method, link: Link | None) -> Cell | None:
 
 
 def _extended(job: str, method: Method, short: whole_runs.Result) -> Cell:
-    """Return the whole fit on the fastest link, with the start and the time of a step that a short fit has had."""
+    """Return the whole fit on the fastest link, with the start and the fastest step that a short fit has had.
+
+    A mean would multiply the warm-up and any disturbance of the machine, at the baseline's cost.
+    """
     whole = Fit(job, method, FAST).result
     assert whole is not None
     between_batches = whole["seconds"] - whole["start"] - whole["in batches"]
     steps = JOBS[job].steps / method.accumulated
-    seconds = short["start"] + short["in batches"] * steps / SHORT + between_batches
+    seconds = short["start"] + short["fastest step"] * steps + between_batches
     return Cell(seconds, whole["loss"], whole["accuracy"])
 
 

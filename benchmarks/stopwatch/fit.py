@@ -6,6 +6,7 @@ import argparse
 import json
 import math
 import time
+from collections import defaultdict
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -86,8 +87,10 @@ class Stopwatch(Callback):
     def __init__(self) -> None:
         self._began = time.monotonic()
         self._batch_began = 0.0
+        self._step = 0
         self.start = 0.0
-        self.in_batches = 0.0
+        self.steps: defaultdict[int, float] = defaultdict(float)
+        """The time in the batches of each optimizer step."""
         self.curve: list[tuple[float, float]] = []
         """The time and the loss of each validation."""
 
@@ -98,11 +101,12 @@ class Stopwatch(Callback):
     def on_train_start(self, *_: Any) -> None:
         self.start = self.now
 
-    def on_train_batch_start(self, *_: Any) -> None:
+    def on_train_batch_start(self, trainer: Trainer, *_: Any) -> None:
+        self._step = trainer.global_step
         self._batch_began = self.now
 
     def on_train_batch_end(self, *_: Any) -> None:
-        self.in_batches += self.now - self._batch_began
+        self.steps[self._step] += self.now - self._batch_began
 
     def on_validation_end(self, trainer: Trainer, module: LightningModule) -> None:
         if not trainer.sanity_checking:
@@ -143,8 +147,9 @@ def timed_fit(job: Job, method: Method, folder: Path, max_steps: int = -1) -> di
     trainer.fit(module, training, held_out)
     if not trainer.is_global_zero:
         return None
-    times = {"seconds": watch.now, "start": watch.start, "in batches": watch.in_batches}
+    times = {"seconds": watch.now, "start": watch.start, "in batches": sum(watch.steps.values())}
     result: dict[str, Any] = {name: round(seconds, 2) for name, seconds in times.items()}
+    result["fastest step"] = round(min(watch.steps.values()), 3)
     if watch.curve:
         result |= {name: round(float(trainer.callback_metrics[name]), 4) for name in ("loss", "accuracy")}
     return result | {"curve": watch.curve}

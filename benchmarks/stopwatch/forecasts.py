@@ -10,6 +10,8 @@ from lightning_dopt import Link
 from lightning_dopt.strategies.planned.planner import choose
 from lightning_dopt.strategies.planned.planner.run import COPY_SPEEDS
 
+METHODS = ("ddp", "adaptive_ddp", "slow_link")
+
 
 def key(job: str, link: cells.Link) -> str:
     """Return the name of a forecast among the results."""
@@ -46,5 +48,5 @@ def store(name: str) -> None:
         }
         # The planner lists adaptive_ddp only where it would leave the eight bits of compressed_ddp.
         seconds.setdefault("adaptive_ddp", seconds["compressed_ddp"])
-        found = {method: seconds[method] for method in ("ddp", "adaptive_ddp", "slow_link")}
+        found = {method: seconds[method] for method in METHODS}
         whole_runs.keep(cells.RESULTS, {key(name, link): {"choice": choice.best.method, **found}})

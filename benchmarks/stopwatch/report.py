@@ -50,7 +50,7 @@ def times(job: str) -> tables.Table:
     spread = "one run each"
     if any(fit.run > 1 and fit.result for fit in cells.fits(job)):
         spread = "medians of three runs for `slow_link` and `adaptive_ddp` below 1,000 Mbit/s and for the first row, else one run"
-    spread += f"; below 1,000 Mbit/s, the times of DDP without a hook are extended from {cells.SHORT} optimizer steps"
+    spread += f"; below 1,000 Mbit/s, the times of DDP without a hook repeat the fastest of {cells.SHORT} steps"
     return tables.Table([JOBS[job].title, *map(str, LINKS)], body, f"{COMMAND} {job}", HARDWARE, spread)
 
 
@@ -66,10 +66,10 @@ def planned() -> tables.Table:
     for job in JOBS:
         for link in LINKS:
             if forecast := results.get(forecasts.key(job, link)):
-                measured = {name: cells.cell(job, Method(name), link) for name in ("adaptive_ddp", "slow_link")}
+                measured = {name: cells.cell(job, Method(name), link) for name in forecasts.METHODS}
                 ratios = [cell and f"{forecast[name] / cell.seconds:.2f}" for name, cell in measured.items()]
                 body.append([JOBS[job].title, link, f"`{forecast['choice']}`", *ratios])
-    columns = ["job", "link", "choice", "`adaptive_ddp`", "`slow_link`"]
+    columns = ["job", "link", "choice", *(f"`{name}`" for name in forecasts.METHODS)]
     return tables.Table(columns, body, COMMAND, HARDWARE, "against the times above")
 
 
