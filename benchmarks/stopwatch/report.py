@@ -50,7 +50,7 @@ def times(job: str) -> tables.Table:
     spread = "one run each"
     if any(fit.run > 1 and fit.result for fit in cells.fits(job)):
         spread = "medians of three runs for `slow_link` and `adaptive_ddp` below 1,000 Mbit/s and for the first row, else one run"
-    spread += f"; below 1,000 Mbit/s, the times of DDP without a hook repeat the fastest of {cells.SHORT} steps"
+    spread += f"; below 1,000 Mbit/s, the times of DDP without a hook are extrapolated from the fastest of {cells.SHORT} steps"
     return tables.Table([JOBS[job].title, *map(str, LINKS)], body, f"{COMMAND} {job}", HARDWARE, spread)
 
 
