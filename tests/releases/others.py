@@ -8,6 +8,7 @@ from tests.releases import (
     low_rank,
     new_names,
     readers,
+    removed,
     servers,
     settled,
     shards,
@@ -18,7 +19,7 @@ from tests.releases.archives import freeze
 
 
 def main():
-    for module in (two_nodes, low_rank, servers, shards, shares):
+    for module in (two_nodes, low_rank, servers, shards, shares, removed):
         freeze(module.FILE, module.files)
     for module in (new_names, fine_tunes, compared):
         for file in module.FILES.values():
@@ -30,5 +31,7 @@ def main():
     freeze(low_rank.FILE_OF_SVD, partial(low_rank.files, methods=low_rank.WITH_SVD, init="svd"))
     for file in low_rank.FILES_OF_DIAGONAL.values():
         freeze(file, partial(low_rank.files, methods=["diagonal"]))
-    freeze(settled.FILE_OF_0_6, settled.files)
+    freeze(settled.FILE_OF_0_6, partial(settled.files, names=settled.names()))
     freeze(settled.FILE_OF_0_7, partial(settled.files, names=settled.NEW_IN_0_7))
+    freeze(settled.FILE_OF_0_8, partial(settled.files, names=[*settled.names(), *settled.NEW_IN_0_7]))
+    freeze(removed.FILE_OF_SITES, removed.files_of_sites)

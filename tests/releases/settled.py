@@ -20,6 +20,7 @@ from tests.releases.servers import WithTables
 FILE = FROZEN / "0.5.0" / "plans.zip"
 FILE_OF_0_6 = FROZEN / "0.6.0" / "plans.zip"
 FILE_OF_0_7 = FROZEN / "0.7.0" / "plans.zip"
+FILE_OF_0_8 = FROZEN / "0.8.0" / "plans.zip"
 NEW_IN_0_7 = ("adaptive_ddp", "fast_gossip")
 LAYOUTS = ((1, 4), (2, 2), (4, 1))
 """Nodes, and the devices of each."""
@@ -39,8 +40,11 @@ def plans(file=FILE):
     return json.loads(zipfile.ZipFile(file).read("plans.json"))
 
 
-def files(folder, names=None):
-    names = names or sorted({key.split()[0] for key in plans()})
+def names():
+    return sorted({key.split()[0] for key in plans()})
+
+
+def files(folder, names):
     model = module()
     found = {}
     for name, (nodes, devices), clip in itertools.product(names, LAYOUTS, CLIPS):
