@@ -10,7 +10,6 @@ from __future__ import annotations
 import dis
 import functools
 import importlib
-import importlib.util
 import os
 import pickle
 import sys
@@ -113,9 +112,7 @@ class _ModuleFinder:
             return None
         spec = PathFinder.find_spec(name, path)
         if spec is None or spec.loader is None:
-            # The package installs the finder of earlier modules.
-            _complete()
-            return importlib.util.find_spec(name)
+            return None
 
         def exec_module(module: ModuleType) -> None:
             # The package itself imports most modules, and none may run twice. Python takes what sys.modules has afterwards.
@@ -153,20 +150,22 @@ def _watch_trainers(pytorch: ModuleType) -> None:
 
 
 def _watch_loads(torch: ModuleType) -> None:
-    """Complete the package if ``torch.load(weights_only=True)`` meets our components, which the import allows."""
+    """Complete the package if ``torch.load`` meets our components, which it reads only after the import."""
     usual = torch.load
 
     @functools.wraps(usual)
     def load(f: Any, *args: Any, **kwargs: Any) -> Any:
+        if chosen is not None:
+            return usual(f, *args, **kwargs)
         position = f.tell() if hasattr(f, "tell") else None
         try:
             return usual(f, *args, **kwargs)
-        except pickle.UnpicklingError as error:
-            if chosen is not None or _OURS not in str(error):
+        except (pickle.UnpicklingError, ModuleNotFoundError, AttributeError) as error:
+            if _OURS not in str(error):
                 raise
         _complete()
         if position is not None:
             f.seek(position)
-        return usual(f, *args, **kwargs)
+        return torch.load(f, *args, **kwargs)
 
     _replace(torch, "load", load)

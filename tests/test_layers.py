@@ -11,9 +11,9 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
+from lightning_dopt._earlier import table
 
 import lightning_dopt
-from lightning_dopt._earlier import table
 from lightning_dopt.comm import hosting, plain
 from tests.support.code_lines import lines_of_code
 

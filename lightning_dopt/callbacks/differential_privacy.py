@@ -6,10 +6,9 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from lightning_dopt._earlier import formats
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt.callbacks.low_rank import LowRank
-from lightning_dopt.checkpoints.format import FORMAT
+from lightning_dopt.checkpoints.format import FORMAT, migrated
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_dopt.privacy.account import Account
@@ -180,6 +179,6 @@ class DifferentialPrivacy(Callback):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Continue with the saved budget, and with new noise."""
-        state = formats.migrated("privacy", state_dict)
+        state = migrated("privacy", state_dict)
         self._account.load_state_dict(state)
         self._mechanism.load_state_dict(state, fitting=self._gate is not None)

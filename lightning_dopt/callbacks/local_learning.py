@@ -10,11 +10,10 @@ from typing import Any
 
 from torch import Tensor
 
-from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.identity import difference
 from lightning_dopt._utils.part import as_part
-from lightning_dopt.checkpoints.format import stamp
+from lightning_dopt.checkpoints.format import migrated, stamp
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, _private

@@ -13,11 +13,10 @@ from torch import nn
 from torch.optim import Optimizer
 
 from lightning_dopt import lowrank
-from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt._utils.patch import followed_by, patch, wrap, wrap_once
 from lightning_dopt.callbacks import low_rank_checks, low_rank_files, low_rank_start
-from lightning_dopt.checkpoints.format import EXPORT_KEY, FORMAT
+from lightning_dopt.checkpoints.format import EXPORT_KEY, FORMAT, migrated
 from lightning_dopt.comm import plain
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, _private, rank_zero_info, rank_zero_warn

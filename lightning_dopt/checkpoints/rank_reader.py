@@ -21,6 +21,7 @@ from lightning_dopt.checkpoints import references, replica_files, whole_files
 from lightning_dopt.checkpoints.copies import release_freed_memory
 from lightning_dopt.checkpoints.disks import Disks, Ranks
 from lightning_dopt.checkpoints.errors import refusing_os_errors
+from lightning_dopt.checkpoints.format import migrated
 from lightning_dopt.checkpoints.own_paths import OwnPaths
 from lightning_dopt.comm import hosting
 from lightning_dopt.errors import RefusalError, as_refusal
@@ -418,14 +419,15 @@ def _read_again(main: Main) -> None:
 
 
 def _unstamped(state: State, tag: str, file: str) -> State:
-    """Check and remove the stamp. Files of format 1 may have none, or name their save in the replica's entry."""
+    """Check and remove the stamp, and return the contents in the present format."""
     stamp = state.pop(STAMP, None) or state.get(replica_files.KEY, {})
     with replica_files.same_format(file, stamp):
         if stamp.get("save", tag) != tag:
             raise RefusalError(
                 f"{file} belongs to another save, {stamp['save']}: copy checkpoints with their whole folders"
             )
-    return state
+    contents: State = migrated("rank file", {**stamp, "contents": state})["contents"]
+    return contents
 
 
 def _existing(main: Main, tag: str, rank: int, size: int) -> str | None:

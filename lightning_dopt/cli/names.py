@@ -13,7 +13,6 @@ from jsonargparse import get_loader, set_loader
 from yaml import YAMLError
 
 from lightning_dopt import plans, strategies
-from lightning_dopt._earlier import configurations
 from lightning_dopt._utils import names as _names
 from lightning_dopt._utils.checks import did_you_mean, find
 from lightning_dopt._utils.part import Part
@@ -22,6 +21,7 @@ from lightning_dopt.combine import Combine
 from lightning_dopt.compress import Identity
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.lightning import StrategyRegistry
+from lightning_dopt.migrations import configurations
 from lightning_dopt.outer import Outer
 from lightning_dopt.sync.apply import Apply, Merge
 from lightning_dopt.sync.schedules import When
@@ -222,10 +222,10 @@ def _load(text: str) -> Any:
     """Load YAML with short names under ``trainer.strategy``; the options of models and data do not change."""
     check_value(text, "a value of the configuration")
     value = get_loader("yaml")(text)
+    configurations.migrate(text, value)
     for part in (value, *(value.get(command) for command in LIGHTNING)) if isinstance(value, dict) else ():
         trainer = part.get("trainer") if isinstance(part, dict) else None
         if isinstance(trainer, dict) and "strategy" in trainer:
-            configurations.migrate(text, trainer["strategy"])
             trainer["strategy"] = spelled_out("strategy", trainer["strategy"])
     return value
 

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 from jsonargparse import ActionConfigFile, Namespace  # type: ignore[attr-defined]
 from typing_extensions import override
 
-from lightning_dopt._earlier.configurations import HEADER
 from lightning_dopt._utils.checks import similar
 from lightning_dopt.callbacks.progress import Progress
 from lightning_dopt.callbacks.run_status import RunStatus
+from lightning_dopt.checkpoints.format import HEADER
 from lightning_dopt.checkpoints.rank_files import RankFiles
 from lightning_dopt.checkpoints.whole_files import WholeFiles, refuse_changed
 from lightning_dopt.cli import experiment, names, resuming, trackers

@@ -59,9 +59,6 @@ class CarriedSyncs(Carried):
         resolved.restore(self._plan, self._every, engine_state, self._says)
         for runner, saved in zip(self._every, engine_state["runners"], strict=True):
             runner.load_state_dict(saved)
-            # An earlier format did not store it.
-            if saved["stale"] is None:
-                runner.stale = runner.depends_on_anchor and runner.sync.when.begins > engine_state["step"]
 
     @property
     def _movable(self) -> list[LaneRunner]:

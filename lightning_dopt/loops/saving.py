@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from lightning_dopt._utils.names import plain_name
 from lightning_dopt._utils.patch import ignore
 from lightning_dopt.checkpoints import replica_files, rng, whole_files
 from lightning_dopt.checkpoints.replica_files import KEY
@@ -89,11 +88,7 @@ def replica_state(run: RunState) -> State:
 def load_replica_state(run: RunState, state: State) -> None:
     """Load the result of :func:`replica_state`."""
     _load_weights_and_optimizers(run, state)
-    engine_state = dict(state["engine"])
-    # Earlier releases stored the names that parameters have in a compiled model.
-    for key in ("zero_rates", "masked"):
-        engine_state[key] = [plain_name(name) for name in engine_state.get(key, ())]
-    run.engine.load_state_dict(engine_state)
+    run.engine.load_state_dict(state["engine"])
     if run.driver.scaler and state["scaler"]:
         run.driver.scaler.load_state_dict(state["scaler"])
     rng.set_rng_state(state["rng"])
@@ -154,7 +149,7 @@ def read(run: RunState, path: Any, exact: bool, options: State, obstacle: Callab
                 own = run.store.read_own(main, pointer["replicas"])[0]
             if own is not None:
                 # All ranks have the same plan, and so decide alike.
-                reason = obstacle(Stored.of_engine(own[KEY]["engine"]))
+                reason = obstacle(Stored(own[KEY]["engine"]))
         if reason:
             own = None
             run.store.read_again(main)

@@ -7,11 +7,11 @@ from unittest import mock
 import pytest
 import torch
 from lightning.pytorch.callbacks import LambdaCallback
+from lightning_dopt._earlier.rules import Rules
 
 import lightning_dopt as dopt
 from benchmarks.gpu import advised
 from benchmarks.gpu.advised import ONE_WAY, STEP, Layers
-from lightning_dopt._earlier.rules import Rules
 from lightning_dopt.compress import Adaptive
 from lightning_dopt.engine.convoy import Convoy
 from tests.support.device_tools import DEVICE, MARKS, device_ranks, faults

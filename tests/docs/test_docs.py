@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 import yaml
 from lightning.pytorch.strategies import StrategyRegistry
+from lightning_dopt._earlier import table
 
 import lightning_dopt
 import lightning_dopt_command
 from docs import hooks
 from lightning_dopt import Plan, Sync, callbacks, combine, compress, corrections, lowrank, outer, plans, topology
-from lightning_dopt._earlier import table
 from lightning_dopt.strategies import local_learning
 from lightning_dopt.strategies.asynchronous import runtime as asynchronous
 from lightning_dopt.strategies.bilevel import runtime as bilevel

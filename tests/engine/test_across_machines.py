@@ -6,10 +6,10 @@ from unittest import mock
 
 import pytest
 import torch
+from lightning_dopt._earlier.rules import Rules
 
 import lightning_dopt as dopt
 from lightning_dopt import Plan, Simulation, Sync, plans
-from lightning_dopt._earlier.rules import Rules
 from lightning_dopt.comm import lockstep
 from lightning_dopt.engine.codec_ladder import CODECS, CodecLadder
 from lightning_dopt.engine.forecast import forecast

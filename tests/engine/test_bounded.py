@@ -2,12 +2,12 @@
 
 import pytest
 import torch
+from lightning_dopt._earlier.defaults import of_format
+from lightning_dopt._earlier.rules import Rules
 from torch import nn
 from torch.nn.utils import prune
 
 import lightning_dopt as dopt
-from lightning_dopt._earlier.defaults import of_format
-from lightning_dopt._earlier.rules import Rules
 from lightning_dopt.cli.describe import describe
 from lightning_dopt.comm import SimulatedWorld
 from lightning_dopt.engine import assembly

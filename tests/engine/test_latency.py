@@ -1,10 +1,10 @@
 """The ladder answers latency with steps and not with fewer bits, and ``pooled`` keeps its updates."""
 
 import pytest
+from lightning_dopt._earlier.rules import Rules
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
-from lightning_dopt._earlier.rules import Rules
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.strategies.base.outer_momentum import few_rounds
 from lightning_dopt.sync.ladder import RUNGS, IntervalTimes, Ladder, Rung

@@ -5,10 +5,10 @@ import random
 
 import pytest
 import torch
+from lightning_dopt._earlier.defaults import as_begun, is_text_of
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
-from lightning_dopt._earlier.defaults import as_begun, is_text_of
 from lightning_dopt._utils.identity import identity
 from lightning_dopt.comm import lockstep
 from lightning_dopt.engine.forecast import forecast

@@ -4,10 +4,10 @@ from dataclasses import replace
 from unittest import mock
 
 import pytest
+from lightning_dopt._earlier.rules import Rules
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
-from lightning_dopt._earlier.rules import Rules
 from lightning_dopt.topology import Hierarchical
 from tests.support.fitted_links import backward, sgd, start
 

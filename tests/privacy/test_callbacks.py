@@ -3,9 +3,9 @@
 from types import SimpleNamespace
 
 import pytest
+from lightning_dopt._earlier.lookup import family
 
 from lightning_dopt import callbacks
-from lightning_dopt._earlier.lookup import family
 from lightning_dopt.lightning import Callback, LightningModule, SingleDeviceStrategy
 from lightning_dopt.privacy.checks import check_trainer
 from lightning_dopt.privacy.senders import Senders

@@ -48,7 +48,7 @@ def _states(version):
 
 def main(version):
     version = int(version)
-    if version >= 2 and version != importlib.import_module("lightning_dopt._earlier.formats").FORMAT:
+    if version >= 2 and version != importlib.import_module("lightning_dopt.checkpoints.format").FORMAT:
         sys.exit(f"the installed package does not write format {version}")
     names = [name for name, family in families.FAMILIES.items() if family.since <= version]
     frozen = FROZEN / f"format{version}"

@@ -8,9 +8,10 @@ import re
 import sys
 from pathlib import Path
 
+from lightning_dopt._earlier import table
+
 import lightning_dopt
 from docs import hooks
-from lightning_dopt._earlier import table
 
 FILE = Path(__file__).with_name("public_names.json")
 DOCS = Path(__file__).parents[2] / "docs"

@@ -79,7 +79,7 @@ def simulation(plan, **options):
 
 
 def save(run):
-    lockstep([engine.land() for engine in run.engines])
+    lockstep([engine.wait_pending() for engine in run.engines])
     ranks = zip(run.replicas, run.optimizers, run.engines, strict=True)
     return copy.deepcopy(
         [

@@ -3,8 +3,8 @@
 import pytest
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.demos.boring_classes import BoringModel
+from lightning_dopt.checkpoints.format import HEADER
 
-from lightning_dopt._earlier.configurations import HEADER
 from lightning_dopt.cli.training import DoptCLI
 from lightning_dopt.outer import BoundedNesterov, ScaledNesterov
 

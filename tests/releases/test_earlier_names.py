@@ -12,11 +12,11 @@ from unittest import mock
 
 import pytest
 import torch
+from lightning_dopt._earlier import table
+from lightning_dopt._earlier.lookup import resolve
 
 import lightning_dopt as dopt
 from lightning_dopt import asynchronous, plans
-from lightning_dopt._earlier import table
-from lightning_dopt._earlier.lookup import resolve
 from lightning_dopt.cli import main
 from lightning_dopt.compress import Memory
 from lightning_dopt.strategies import ElasticStrategy, ReplicaStrategy

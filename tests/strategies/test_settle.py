@@ -88,7 +88,7 @@ def test_gossip_averages_an_eighth_of_a_model_at_a_time_unless_it_began_otherwis
     new = settle(given, run)
     assert (new.within, new.syncs[0].what.bucket_mb) == (2, 2.0)
     assert settle(given, run, stored(new)) == new
-    assert not obstacle(given, run, Stored.of_pointer({"plan": repr(new)}))
+    assert not obstacle(given, run, Stored({"plan": repr(new)}))
     earlier = Stored(released()["gossip 2 2 None"], (5,))
     assert as_released(settle(given, run, earlier)) == earlier.identity
 

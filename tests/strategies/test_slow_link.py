@@ -9,11 +9,11 @@ import warnings
 import pytest
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning_dopt._earlier.defaults import of_format
 from torch import nn
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
-from lightning_dopt._earlier.defaults import of_format
 from lightning_dopt.compress import E3M0
 from lightning_dopt.strategies import SlowLinkStrategy
 from lightning_dopt.strategies.base.outer_momentum import few_rounds

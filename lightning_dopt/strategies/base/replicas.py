@@ -96,11 +96,6 @@ class Replicas:
 def tell(name: str, given: Given, facts: Facts, plan: Plan) -> None:
     """Say how the plan that runs differs from the given one, or from that of a new run."""
     new = settle(given, facts)
-    if [sync.what.match for sync in plan.between_replicas()] != [sync.what.match for sync in new.between_replicas()]:
-        rank_zero_warn(
-            "the resumed run continues as it began, with matrix steps for embeddings and the output layer; a new run would "
-            "leave them to the optimizer"
-        )
     if facts.machines.is_scattered and given.follows_machines:
         rank_zero_warn(f"{name}: each rank is a replica that sends over the link, since {SCATTERED}")
     elif facts.machines.is_scattered and 1 < plan.within < facts.machines.count:

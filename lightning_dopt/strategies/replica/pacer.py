@@ -8,9 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.identity import difference
-from lightning_dopt.checkpoints.format import stamp
+from lightning_dopt.checkpoints.format import migrated, stamp
 from lightning_dopt.comm.world import Comm, Pending
 from lightning_dopt.engine import Engine
 from lightning_dopt.errors import RefusalError

@@ -170,7 +170,7 @@ class NodeReplicas:
 
     def obstacle_to_resume(self, own: State) -> str:
         """Say why the entries of this rank's file do not suit the plan; nothing if they do."""
-        return obstacle(Given(self.plan), Facts(), Stored.of_engine(own["engine"]))
+        return obstacle(Given(self.plan), Facts(), Stored(own["engine"]))
 
     def restore(self, own: State, optimizers: list[Optimizer], module: LightningModule) -> None:
         """Restore the entries of this rank's file, after the checkpoint itself has been loaded."""

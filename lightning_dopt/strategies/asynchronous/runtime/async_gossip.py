@@ -12,9 +12,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.checks import check_choice, check_float
-from lightning_dopt.checkpoints.format import FORMAT
+from lightning_dopt.checkpoints.format import FORMAT, migrated
 from lightning_dopt.comm import limits, outside
 from lightning_dopt.comm.ledger import Ledger
 from lightning_dopt.comm.world import SyncError

@@ -8,9 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.identity import difference
-from lightning_dopt.checkpoints.format import stamp
+from lightning_dopt.checkpoints.format import migrated, stamp
 from lightning_dopt.compress import Budget, Identity, Phases
 from lightning_dopt.compress.base import Codec, Compressor
 from lightning_dopt.compress.memory import ErrorFeedback, Memory, as_compressor

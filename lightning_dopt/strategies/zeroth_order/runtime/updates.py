@@ -9,9 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lightning_dopt._earlier.formats import migrated
 from lightning_dopt._utils.random import key
-from lightning_dopt.checkpoints.format import FORMAT
+from lightning_dopt.checkpoints.format import FORMAT, migrated
 from lightning_dopt.comm.checksum import digest
 from lightning_dopt.compress._wire import as_bytes
 from lightning_dopt.errors import RefusalError

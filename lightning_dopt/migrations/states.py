@@ -1,4 +1,15 @@
-"""The chain of migrations from each earlier format of stored states to the present one."""
+"""The chain of migrations from each earlier format of stored states to the present one.
+
+| format | since | has brought |
+|---|---|---|
+| 0, 1 | before 0.1.0 | no entry ``format``, and plans as text |
+| 2 | 0.1.0 | plans as data, and the transport of each message |
+| 3 | | references from the file of a rank to tensors in other files of its save |
+| 4, 5 | 0.2.0, 0.3.0 | other outer steps of ``slow_link`` |
+| 6 | 0.6.0 | the suffix ``.replica``, and messages that the ranks of a machine divide |
+| 7, 8 | 0.7.0, 0.8.0 | entries for the rules of the release in which a run began |
+| 9 | | one rule for all runs, so those entries are not read |
+"""
 
 from __future__ import annotations
 
@@ -7,32 +18,24 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from lightning_dopt._earlier import table
-from lightning_dopt._utils.identity import parsed
-from lightning_dopt.checkpoints.format import FORMAT, State, refuse_newer
+from lightning_dopt._utils.identity import difference, identity, parsed
+from lightning_dopt.checkpoints.format import FORMAT, State
+from lightning_dopt.migrations import engines
 
 
-def migrated(kind: str, state: Mapping[str, Any]) -> State:
-    """Return a stored state in the present format. The argument does not change; tensors are shared.
-
-    Args:
-        kind: What has written the state, such as ``"engine"``.
-        state: The state.
-
-    Raises:
-        ValueError: a newer version has written it.
-    """
+def migrate(kind: str, state: Mapping[str, Any], into: Any) -> State:
+    """Return a state of an earlier format in the present one; see :func:`~lightning_dopt.checkpoints.format.migrated`."""
     state = dict(state)
     version = state["format"] if "format" in state else _unstamped(kind, state)
-    refuse_newer(version, f"the stored {kind} state")
     for steps in _STEPS[version:]:
         state = steps[kind](state) if kind in steps else state
-    return state | {"format": FORMAT}
+    state["format"] = FORMAT
+    return state if into is None else _FITS[kind](state, into)
 
 
 def _unstamped(kind: str, state: State) -> int:
     """Tell format 0 from 1. Where they look the same, the steps from 0 must suit both."""
-    if kind == "engine":
+    if kind in ("engine", "plan"):
         return int("late" in state)
     return int(kind == "pace" and "communicates" in state["turns"])
 
@@ -40,9 +43,8 @@ def _unstamped(kind: str, state: State) -> int:
 # ---------------------------------------------------------------------- from 0 to 1
 
 
-def plan_of_format_0(text: str) -> Any:
-    """Return the identity of a plan from its text in format 0."""
-    return _present_arguments(parsed(text))
+def _plan_0(state: State) -> State:
+    return state | {"identity": {"plan": _present_arguments(parsed(state["plan"]))}}
 
 
 def _present_arguments(data: Any) -> Any:
@@ -55,7 +57,8 @@ def _present_arguments(data: Any) -> Any:
     if data["class"] == "Sync" and "peers" in arguments:
         arguments["topology"] = arguments.pop("peers")
     if data["class"] in ("ExactDiffusion", "Extra"):
-        arguments.setdefault("kappa", table.OPTIONS["kappa"].default)
+        # Its state is in other units, so it must not count as the present correction.
+        arguments.setdefault("kappa", 1.0)
     return {"class": data["class"], "arguments": arguments}
 
 
@@ -68,12 +71,7 @@ def _engine_0(state: State) -> State:
         }
         for runner in state["runners"]
     ]
-    return state | {
-        "identity": {"plan": plan_of_format_0(state["plan"])},
-        "runners": runners,
-        "late": None,
-        "defaults": 0,
-    }
+    return _plan_0(state) | {"runners": runners, "late": None}
 
 
 def _shared_warm_starts(tensors: State) -> State:
@@ -91,15 +89,23 @@ def _pace_0(state: State) -> State:
     return state | {"turns": turns}
 
 
+def _hub_for_rule(state: State, rule: Any) -> State:
+    """The schedule of a hub had no slack in format 0. Runs that began then have stored that in later formats too."""
+    other = difference(state["identity"]["rule"], rule, "rule") or ""
+    if state.get("defaults") == 0 and other.endswith(".slack"):
+        return state | {"identity": state["identity"] | {"rule": identity(rule)}}
+    return state
+
+
 # ---------------------------------------------------------------------- from 1 to 2
 
 
 def _texts_as_data(names: tuple[str, ...], state: State) -> State:
-    return {"identity": {name: parsed(state[name]) for name in names}, "defaults": 1} | state
+    return {"identity": {name: parsed(state[name]) for name in names}} | state
 
 
 def _engine_1(state: State) -> State:
-    """Transports were not stored; :mod:`lightning_dopt.engine.resolved` infers them."""
+    """Transports were not stored, so each channel takes the present one."""
     return _texts_as_data(("plan",), state) | {"resolved": None}
 
 
@@ -118,8 +124,25 @@ def _privacy_1(state: State) -> State:
     }
 
 
+# ---------------------------------------------------------------------- from 8 to 9
+
+
+def _plan_8(state: State) -> State:
+    """The entry of a main file has its plan as text only."""
+    return _texts_as_data(("plan",), state)
+
+
+def _rank_file_8(state: State) -> State:
+    """Only the whole file says that ``strategy="planned"`` has chosen the plan of its engine."""
+    contents = dict(state["contents"])
+    if contents.pop("lightning_dopt_planned", None) is not None:
+        own = contents["lightning_dopt"]
+        contents["lightning_dopt"] = own | {"engine": own["engine"] | {"planned": True}}
+    return state | {"contents": contents}
+
+
 _STEPS: list[dict[str, Callable[[State], State]]] = [
-    {"engine": _engine_0, "pace": _pace_0, "hub": lambda state: state | {"defaults": 0}},
+    {"engine": _engine_0, "plan": _plan_0, "pace": _pace_0, "hub": lambda state: state | {"defaults": 0}},
     {
         "engine": _engine_1,
         "hub": partial(_texts_as_data, ("rule", "local_steps")),
@@ -134,5 +157,12 @@ _STEPS: list[dict[str, Callable[[State], State]]] = [
     {},
     {},
     {},
+    {"plan": _plan_8, "rank file": _rank_file_8},
 ]
 """Entry ``k`` leads from format ``k`` to ``k + 1``, for each kind of state that has changed."""
+_FITS: dict[str, Callable[[State, Any], State]] = {
+    "engine": engines.for_engine,
+    "plan": engines.for_plan,
+    "hub": _hub_for_rule,
+}
+"""The last step, which needs what the state is loaded into."""

@@ -1,0 +1,12 @@
+"""Open what earlier releases have stored. Each migration runs at a load, and leads to the state of a run of today.
+
+| module | migrates |
+|---|---|
+| ``states`` | the states in checkpoints, from each format to the next |
+| ``engines`` | those parts of them that depend on the present plan |
+| ``configurations`` | the YAML that ``dopt fit`` has saved |
+| ``pickles`` | components in hyperparameters |
+| ``paths`` | the class paths in the last two |
+
+No module that trains imports this package. It hands what it has read to :func:`lightning_dopt.checkpoints.format.migrated`.
+"""

@@ -1,0 +1,146 @@
+"""Fit the state of an engine from an earlier release to the engine that the same call makes today."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+from lightning_dopt._utils.identity import change, difference, identity
+from lightning_dopt._utils.names import plain_name
+from lightning_dopt.checkpoints.format import State, stamp
+from lightning_dopt.corrections import MatrixStep
+from lightning_dopt.engine import Engine
+from lightning_dopt.engine.lane_runner import LaneRunner
+from lightning_dopt.engine.resolved import resolved
+from lightning_dopt.engine.sites import SiteChannel
+from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.plan import Plan
+
+
+def for_plan(state: State, plan: Plan) -> State:
+    """Give a state the identity of a plan that can continue its replicas. Any other state stays as it is."""
+    stored = state["identity"]["plan"]
+    if _has_same_syncs(stored, plan) or (state.get("planned") and _suits_any_choice(stored, plan)):
+        return state | stamp(plan=plan)
+    return state
+
+
+def _has_same_syncs(stored: Any, plan: Plan) -> bool:
+    """Return whether two plans send the same tensors at the same steps to the same ranks.
+
+    Releases have changed the codec, the outer step and the merge of a call. Replicas that met under one plan meet under the other.
+    """
+    then, now = stored.get("arguments", {}), identity(plan)["arguments"]
+    syncs = [sync["arguments"] for sync in then.get("syncs", [])]
+    if len(syncs) != len(plan.syncs) or _within(stored) != plan.within:
+        return False
+    if _classes(then.get("corrections", [])) != _classes(now["corrections"]):
+        return False
+    # Matrix steps have come to leave out tables, which another sync of the plan then sends.
+    has_matrix_steps = any(isinstance(correction, MatrixStep) for correction in plan.corrections)
+    return all(
+        difference(saved.get("when"), sync.when, "when") is None
+        and difference(saved.get("what"), sync.what, "what") in (None, "what.match" if has_matrix_steps else None)
+        and _classes([saved.get("topology", {})]) == [type(sync.topology).__name__]
+        for saved, sync in zip(syncs, plan, strict=True)
+    )
+
+
+def _suits_any_choice(stored: Any, plan: Plan) -> bool:
+    """Return whether a plan can continue the replicas of ``strategy="planned"``, which chose its method during the run."""
+    sent = _classes([sync["arguments"]["what"] for sync in stored["arguments"]["syncs"]])
+    if set(sent) == {"Gradients"}:  # the replicas are equal
+        return True
+    return plan.is_for_slow_links and _within(stored) == plan.within
+
+
+def _classes(components: list[Any]) -> list[str | None]:
+    return [component.get("class") for component in components]
+
+
+def _within(stored: Any) -> int:
+    """Return the number of ranks that formed a replica."""
+    for sync in stored.get("arguments", {}).get("syncs", []):
+        topology = sync["arguments"].get("topology", {})
+        if topology.get("class") == "Sites":
+            return int(topology["arguments"]["size"])
+    return 1
+
+
+def for_engine(state: State, engine: Engine) -> State:
+    """Return the state with which an engine continues. That of another method stays as it is, and the engine refuses it."""
+    stored, plan = state["identity"]["plan"], engine.plan
+    # Rounds of 8 steps followed the link while 8 was the default.
+    fitted_fixed_rounds = "fitter" in state and not plan.fit_link
+    if difference(stored, plan, "") is None and not fitted_fixed_rounds:
+        return _with_present_lanes(_with_plain_names(state, engine), engine)
+    fitted = for_plan(state, plan)
+    if fitted is state:
+        return state
+    _say(
+        engine,
+        f"the checkpoint is of an earlier release with another plan ({change(stored, plan)}); each replica keeps its weights "
+        "and its optimizer, and the plan's outer momentum, error feedback and corrections begin again",
+    )
+    return {name: fitted[name] for name in ("format", "plan", "identity", "step", "ledger", "clock")}
+
+
+def _with_plain_names(state: State, engine: Engine) -> State:
+    """Plain loops stored the names that parameters have in a compiled model."""
+    return state | {
+        key: [name if name in engine.parameters else plain_name(name) for name in state[key]]
+        for key in ("zero_rates", "masked")
+        if state.get(key)
+    }
+
+
+def _with_present_lanes(state: State, engine: Engine) -> State:
+    """Leave out the tensors for which the present channels have no place, and fill in what was not stored."""
+    present = resolved(engine.all_runners)
+    has_transports = state["resolved"] is not None
+    transports = [list(lanes) for lanes in state["resolved"] or present]
+    runners = []
+    has_dropped = False
+    for k, (runner, saved) in enumerate(zip(engine.all_runners, state["runners"], strict=False)):
+        lanes = list(saved["lanes"])
+        for j, (lane, saved_lane) in enumerate(zip(runner.lanes, saved["lanes"], strict=False)):
+            tensors = saved_lane["channel"]
+            if _is_newly_divided(state, runner, lane, engine.plan):
+                tensors = {}
+                transports[k][j] = present[k][j]
+            elif not has_transports:
+                tensors = _without_unused_relays(tensors, lane)
+            has_dropped |= len(tensors) < len(saved_lane["channel"])
+            lanes[j] = saved_lane | {"channel": tensors}
+        stale = saved["stale"]
+        if stale is None:
+            stale = runner.depends_on_anchor and runner.sync.when.begins > state["step"]
+        runners.append(saved | {"lanes": lanes, "stale": stale})
+    if has_dropped:
+        _say(
+            engine,
+            "the checkpoint is of an earlier release that sent other messages; their error feedback begins again",
+        )
+    return state | {"runners": runners + state["runners"][len(runners) :], "resolved": transports}
+
+
+def _is_newly_divided(state: State, runner: SyncRunner, lane: LaneRunner, plan: Plan) -> bool:
+    """Return whether the ranks of a machine now divide a message that each of them has kept whole."""
+    if not isinstance(lane.channel, SiteChannel):
+        return False
+    if plan.has_one_sender:
+        return runner.sync.what.slot == "gradients" and not state.get("gradients_in_shares")
+    return not runner.sync.topology.complete and not state.get("sparse_in_two_levels")
+
+
+def _without_unused_relays(tensors: State, lane: LaneRunner) -> State:
+    """A run without stored transports takes the present ones, which may have no second phase."""
+    present = lane.channel.tensors()
+    return {
+        name: saved for name, saved in tensors.items() if name in present or not name.startswith(("relay.", "phase"))
+    }
+
+
+def _say(engine: Engine, line: str) -> None:
+    if engine.world.rank == 0:
+        warnings.warn(line, stacklevel=2)
