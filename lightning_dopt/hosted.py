@@ -52,7 +52,6 @@ class Hosted(Hosting):
         if not isinstance(strategy, AtSite):
             return None
         link = BetweenMachines(strategy.between, strategy.url, rounds_of(trainer))
-        link.began_earlier = strategy.began_earlier
         link.shapes = strategy.run_shapes
         return link
 

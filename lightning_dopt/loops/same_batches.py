@@ -42,7 +42,7 @@ class SameBatches:
 
     def __init__(self, rounds: SiteRounds) -> None:
         self._rounds = rounds
-        self._compares = rounds.leader.leads and rounds.rules.compares_scripts
+        self._compares = rounds.leader.leads
         self._steps = 0
         self._inputs: list[int] = []
         """The hashes of the model's inputs in this step."""

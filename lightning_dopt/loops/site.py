@@ -34,7 +34,6 @@ from lightning_dopt.strategies.link import LinkRounds
 from lightning_dopt.strategies.machine.batches import length_of
 from lightning_dopt.strategies.machine.features.metrics import MetricSharing
 from lightning_dopt.strategies.machine.leader import Leader, StoppedError
-from lightning_dopt.strategies.machine.loaders import SiteLoaders
 from lightning_dopt.strategies.machine.options import begin_fit, store_url
 from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt.strategies.sites.link import BetweenMachines
@@ -174,16 +173,12 @@ class SiteRun(Run):
         In a run without a calendar, call it after :meth:`begin`.
         """
         self._same_batches.close()
-        loaders = self.rounds.loaders
-        if self.rounds.rules.first_edition:  # its machines continue to shuffle independently
-            loaders = SiteLoaders(loaders.number, None)
-            loaders.begin_at(self.rounds.loaders.began)
-        order.for_transformers(loader, loaders)
+        order.for_transformers(loader, self.rounds.loaders)
 
     def share_evaluations(self) -> SharedEvaluations | None:
         """Begin to share the metrics of transformers, if the run does that. Collective, after :meth:`begin`."""
         sharing = self.rounds.feature(MetricSharing)
-        if sharing is None or not self.rounds.rules.shares_evaluations:
+        if sharing is None:
             return None
         return SharedEvaluations(sharing)
 

@@ -7,6 +7,8 @@
 | ``configurations`` | the YAML that ``dopt fit`` has saved |
 | ``pickles`` | components in hyperparameters |
 | ``paths`` | the class paths in the last two |
+| ``buckets`` | the stores of hosted runs and buckets, and the state of a site in a checkpoint |
 
-No module that trains imports this package. It hands what it has read to :func:`lightning_dopt.checkpoints.format.migrated`.
+No module that trains imports this package. It hands what it has read to :func:`lightning_dopt.checkpoints.format.migrated`,
+or to :mod:`lightning_dopt.sites.stored`.
 """

@@ -32,7 +32,6 @@ from lightning_dopt.outer.optimizers import (
     Outer,
 )
 from lightning_dopt.outer.pooled import Pooled
-from lightning_dopt.outer.ramp import ScaledNesterov
 from lightning_dopt.outer.roles import roles_of
 
 __all__ = [
@@ -51,6 +50,5 @@ __all__ = [
     "Nesterov",
     "Outer",
     "Pooled",
-    "ScaledNesterov",
     "roles_of",
 ]

@@ -17,7 +17,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.optim import delayed_nesterov
 from lightning_dopt.optim.stale_momentum import StaleMomentum
 from lightning_dopt.outer.inner import Inner as Inner
-from lightning_dopt.outer.shaping import Message, Sender, Shaping
+from lightning_dopt.outer.shaping import Message, Sender, orthogonalize
 
 
 class Outer(Part, ABC):
@@ -56,29 +56,16 @@ class Outer(Part, ABC):
         """
         return ()
 
-    def shaping(self, optimizer: Optimizer, inner: Inner, sync_every: int, signs: bool) -> Shaping:
-        """Return what a rank does to the change that it sends next.
-
-        Args:
-            optimizer: From :meth:`build`.
-            inner: The kind of this rank's inner optimizers.
-            sync_every: Steps of the round.
-            signs: Whether only signs are sent.
-        """
-        return Shaping()
-
     def shape(self, changes: Mapping[str, Tensor], sender: Sender, message: Message) -> None:
-        """Change what a rank sends next, in place; by default as :meth:`shaping` says.
+        """Change what a rank sends next, in place; by default, orthogonalize it if the sync is isotropic.
 
         Args:
             changes: ``anchor - live`` by name. The tensors of one message may come in several calls.
             sender: From :meth:`sender`.
             message: Describes the round.
         """
-        shaping = self.shaping(message.optimizer, sender.inner, message.steps, message.signs)
-        if not message.isotropic:
-            shaping = shaping._replace(levelled=0.0)
-        shaping.shape(changes, sender)
+        if message.isotropic:
+            orthogonalize(changes, sender)
 
     def sender(self, found: Sender) -> Sender:
         """Return the facts about a replica that :meth:`shape` is to get; by default those that were found."""
@@ -87,7 +74,7 @@ class Outer(Part, ABC):
     @property
     def shapes_changes(self) -> bool:
         """Whether :meth:`shape` does anything of its own. Otherwise a message need not be taken apart into its tensors."""
-        return type(self).shape is not Outer.shape or type(self).shaping is not Outer.shaping
+        return type(self).shape is not Outer.shape
 
     def as_sgd(self) -> tuple[float, float, bool] | None:
         """Return learning rate, momentum and Nesterov flag if the steps are those of SGD, else ``None``; for stability checks."""

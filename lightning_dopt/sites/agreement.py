@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from lightning_dopt.errors import RefusalError
 
-from . import joining, own_copy
+from . import joining, own_copy, stored
 from .anchors import Anchor
 from .features.base import SiteFeature
 from .fragments import FlatFragment
@@ -34,9 +34,8 @@ async def agree_on_model(
     Raises:
         ValueError: the run has a different model.
     """
-    fitted = layout.plan.fit_link and entry.rules.fits_link
-    rotates = layout.wants_rotation and not entry.rules.first_edition
-    layout = layout.with_options(fitted=fitted, rotates=rotates, small_means=entry.rules.has_small_means)
+    fitted = layout.plan.fit_link and entry.rules.store_decides
+    layout = layout.with_options(fitted=fitted, rotates=layout.wants_rotation)
     hosted = await _copy_to_host(entry, layout.describe() | about)
     if hosted is not None:
         about = about | {"start": hosted.record.step}
@@ -44,7 +43,8 @@ async def agree_on_model(
     for feature in features:
         about = about | feature.describe(hosted)
     model = await joining.model_of_run(entry, layout.describe() | about)
-    # A run of an earlier release keeps its own layout.
+    model = stored.description_to_compare(entry.client.store.url, model, about)
+    # The flags of the run's layout fix the lengths of its stored objects.
     layout = layout.as_in(model)
     joining.check_model(entry.client, model, layout.describe() | about)
     return Agreed(layout, model, hosted)

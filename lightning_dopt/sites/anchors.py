@@ -55,8 +55,9 @@ class Anchor:
     def __init__(self, fragment: FlatFragment, values: Tensor, sends: bool = True) -> None:
         self.fragment = fragment
         self.values = values
+        self.outer = fragment.sync.outer
         self._views = [field.of(values) for field in fragment.fields]
-        self._reset_optimizer()
+        self.reset_optimizer()
         self.residuals: dict[str, Tensor] = {}
         _, memory = as_compressor(fragment.sync.codec)
         if sends and memory is not None:
@@ -80,16 +81,16 @@ class Anchor:
         before = self.optimizer
         self.values = self.values.to(device)
         self._views = [field.of(self.values) for field in self.fragment.fields]
-        self._reset_optimizer()
+        self.reset_optimizer()
         if before is not None and self._optimizer is not None:
             self._optimizer.load_state_dict(before.state_dict())
         self.residuals = {name: residual.to(device) for name, residual in self.residuals.items()}
 
-    def _reset_optimizer(self) -> None:
-        outer = self.fragment.sync.outer
+    def reset_optimizer(self) -> None:
+        """Let the outer optimizer begin again."""
         self._optimizer: torch.optim.Optimizer | None = None
-        if outer is not None:
-            self._optimizer = outer.build(self._views)
+        if self.outer is not None:
+            self._optimizer = self.outer.build(self._views)
         self._offloaded: IO[bytes] | None = None
 
     @property
@@ -267,7 +268,7 @@ class Anchor:
             elif written:
                 self.values.copy_(direction)
                 self.clear_feedback()
-                self._reset_optimizer()
+                self.reset_optimizer()
             else:
                 self._descend(direction, is_tail, replicas, without_momentum, has_variates)
 
@@ -280,7 +281,7 @@ class Anchor:
     def _descend(
         self, direction: Tensor, is_tail: bool, replicas: int, without_momentum: Collection[str], has_variates: bool
     ) -> None:
-        outer = self.fragment.sync.outer
+        outer = self.outer
         if outer is None or self.optimizer is None or (is_tail and not self.fragment.pools):
             self.values.sub_(direction)
             return
@@ -345,7 +346,7 @@ class Anchor:
         Raises:
             ValueError: it refers to weights that neither the anchor nor ``lookup`` has.
         """
-        self._reset_optimizer()  # frees the state before another is read
+        self.reset_optimizer()  # frees the state before another is read
         state = trees.read(file)
         views = dict(zip(self.fragment.names, self._views, strict=True))
         if "anchor" in state:

@@ -39,7 +39,7 @@ def averagers(member: Member, offers: Iterable[Offer]) -> tuple[int, ...]:
         offers: Offers that have come on time, with their upload speeds.
     """
     able = [offer for offer in offers if offer.upload and not offer.problem]
-    if not (able and member.rules.has_small_means):
+    if not able:
         return ()
     # Nothing that this one reads or writes crosses a link.
     if member.client.store.pushes and (at_host := [offer for offer in able if offer.name == member.founder]):

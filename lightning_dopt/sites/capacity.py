@@ -136,7 +136,7 @@ class LineNotice:
     def _machines(self, record: Record) -> list[Offer]:
         """Return an offer of each machine; none if the last round has measured no line."""
         pace, member = self._pace, self._member
-        is_judged = member.rules.has_capacity and member.layout.fitted and member.is_large and not member.hosts
+        is_judged = member.layout.fitted and member.is_large and not member.hosts
         if not (is_judged and pace.download_rate and pace.upload_rate and record.step_seconds) or record.last:
             return []
         found = {offer.number: offer for offer in record.on_time.values() if offer.upload and offer.step_seconds}

@@ -158,7 +158,7 @@ class Closer:
         member, sites = self.member, len(self.expected)
         has_averagers = bool(averaging.averagers(member, self.parent.on_time.values()))
         if not self.parent.offers:
-            has_averagers = member.rules.has_small_means and self.client.store.pushes and member.founder is not None
+            has_averagers = self.client.store.pushes and member.founder is not None
         return sites <= FEW and not averaging.uses_means(member, self.round, sites, has_averagers)
 
     def _delay(self, is_eager: bool) -> float:

@@ -22,7 +22,7 @@ LASTING = 8
 
 
 def by_data(offers: Iterable[Offer]) -> list[list[Offer]]:
-    """Group offers by their data. In runs before format 4 they are one group."""
+    """Group offers by their data."""
     groups: dict[str, list[Offer]] = {}
     for offer in offers:
         groups.setdefault(offer.data, []).append(offer)

@@ -12,7 +12,7 @@ from lightning_dopt.errors import as_refusal
 from lightning_dopt_command.store.client import DamagedError
 from lightning_dopt_command.store.log import ForkError, Record, at, parse_record, read_record, steps_after
 
-from . import added, anchors, fitting, pretrained, shortcuts, snapshots, trees
+from . import added, anchors, fitting, pretrained, shortcuts, snapshots, stored, trees
 from .anchors import Anchor
 from .fragments import FlatFragment
 from .heartbeats import Heartbeats
@@ -113,8 +113,8 @@ class History:
     async def _holds(self, record: Record | None) -> bool:
         if record is None:
             return False
-        stored = await read_record(self.client, record.step, expected=True)
-        return stored is not None and stored.digest == record.digest
+        found = await read_record(self.client, record.step, expected=True)
+        return found is not None and found.digest == record.digest
 
     async def _begin_without_copy(self, first: Record) -> None:
         member = self.member
@@ -242,8 +242,9 @@ class History:
             self.client.warn(f"its copy of the shared model has diverged at step {record.step}; reloading it")
             await self._load(self.member.start)
             return False
-        self.changing = True
-        await result.apply(self.anchors)
+        with stored.applying(self.member, self.head, record, self.anchors):
+            self.changing = True
+            await result.apply(self.anchors)
         if record.added:
             await result.add_fragments(self.anchors, self.pretrained())
         self._move_to(record)

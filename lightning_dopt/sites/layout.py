@@ -95,10 +95,10 @@ class Layout:
         buffers: Shapes of the buffers that are averaged, in the rounds of the first sync.
         dtype: Data type of anchors and messages.
         piece_elements: Size of the pieces; ``None`` chooses it by the length of the messages.
-        wide: See :class:`FlatFragment`; runs of earlier releases are without.
+        wide: See :class:`FlatFragment`.
         fitted: Whether the rounds fit the link. Records then set their steps, and only :meth:`round_after` knows them.
-        rotates: Whether a plan with one bit rotates its changes; runs before format 3 never do.
-        small_means: Whether the means of coarse messages have four bits; before format 4 they have eight.
+        rotates: Whether a plan with one bit rotates its changes.
+        small_means: Whether the means of coarse messages have four bits rather than eight.
 
     Raises:
         ValueError: a parameter is in no sync, or in two.

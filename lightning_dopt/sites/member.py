@@ -63,12 +63,12 @@ class Member(RunEntry):
     @property
     def may_train_offline(self) -> bool:
         """Whether it continues while the store is silent. A robust plan trusts no single site."""
-        return self.rules.trains_offline and not self.layout.robust
+        return self.rules.store_decides and not (self.rules.waits or self.layout.robust)
 
     @property
     def is_large(self) -> bool:
         """Whether whole models are kept off the link."""
-        return self.rules.compacts_large_models and self.layout.snapshot_bytes > self.small_bytes
+        return self.layout.snapshot_bytes > self.small_bytes
 
     @property
     def compacts(self) -> bool:
@@ -109,9 +109,7 @@ class Member(RunEntry):
         return self.openings.get(record.step, record.calendar)
 
     def with_data(self, offer: Offer) -> Offer:
-        """Add to an offer what its weight follows. Runs of earlier formats weigh all offers by their samples."""
-        if not self.rules.weighs_data:
-            return offer
+        """Add to an offer what its weight follows."""
         weight = self.options.weight
         if isinstance(weight, str):
             return replace(offer, data=weight, ranks=self.ranks)

@@ -21,7 +21,7 @@ from lightning_dopt_command.store.places import is_hosted, own_copy
 from lightning_dopt_command.store.status import connect, why_away
 from lightning_dopt_command.store.stores import SCHEMES
 
-from . import added, pretrained, snapshots, states
+from . import added, pretrained, snapshots, states, stored
 from .anchors import Anchor
 from .background import EventLoopThread
 from .fragments import FlatFragment
@@ -32,7 +32,6 @@ from .member import Member
 from .options import SiteOptions
 from .pretrained import Lookup
 from .results import Result
-from .stored_plan import stored_plan
 
 
 def may_be_run(url: str) -> bool:
@@ -103,31 +102,31 @@ async def model_in(
     if content is None or constants is None:
         raise RefusalError(f"{url}: no machine has stored the model yet; start training first")
     model = json.loads(content)
+    constants = stored.constants(run, constants)
     lookup = _lookup(constants.get("models", []), start)
     layout = _layout(run, model)
     fragments = _fragments(model) if layout is None else layout.fragments
     anchors = {f: added.empty_anchor(f) for f in fragments}
-    stored = await snapshots.complete(client, model["start"])
+    complete = await snapshots.complete(client, model["start"])
     if step is not None:
         chosen = await kept.model_at(client, step)
-        stored = [(found, site) for found, site in stored if found == chosen.step]
-    head = await _load_first_whole(client, stored, anchors, layout, lookup)
+        complete = [(found, site) for found, site in complete if found == chosen.step]
+    head = await _load_first_whole(client, complete, anchors, layout, lookup)
     newest = head.step
     if step is None:
         newest = max([newest, *steps_in(await client.names("rounds", after=f"{head.step:010}"))])
     problem = "its plan has custom components; import them, and call export_checkpoint"
     if layout is not None:
-        member = Member(client, SiteOptions("export"), number=-1, token="", layout=layout, start=model["start"])
+        options = SiteOptions("export")
+        member = Member(client, options, number=-1, token="", layout=layout, start=model["start"], manifest=run)
         head, problem = await _replay(member, anchors, head, newest, lookup)
     trained = tensors_of(anchors)
-    changed = {}
-    if "untrained" in model:
-        changed = (await states.newest(client, math.inf if step is None else head.step)).tensors
-        assigned = changed.keys() & {name for fragment in anchors if fragment.buffers for name in fragment.names}
-        trained |= {name: changed[name] for name in assigned} | states.unstepped_in(changed)
-        result = await states.result_at(client, head.step)
-        trained |= {name: values for name, values in result.items() if name in trained}
-        changed |= result
+    changed = (await states.newest(client, math.inf if step is None else head.step)).tensors
+    assigned = changed.keys() & {name for fragment in anchors if fragment.buffers for name in fragment.names}
+    trained |= {name: changed[name] for name in assigned} | states.unstepped_in(changed)
+    result = await states.result_at(client, head.step)
+    trained |= {name: values for name, values in result.items() if name in trained}
+    changed |= result
     has_ended = head.last and not head.stopped
     return {
         "state_dict": _state_dict(trained, changed, constants, lookup),
@@ -173,7 +172,7 @@ def _lookup(models: list[dict[str, Any]], start: Callable[[], nn.Module] | None)
 
 def _layout(run: Mapping[str, Any], model: Mapping[str, Any]) -> Layout | None:
     """Return the layout of the run's sites; ``None`` if its plan cannot be created here."""
-    plan = stored_plan(run["plan"])
+    plan = stored.plan_to_replay(run)
     if plan is None:
         return None
     buffer_names = {name for about in model["fragments"] if about["buffers"] for name in about["names"]}
@@ -202,13 +201,13 @@ def _fragments(model: Mapping[str, Any]) -> list[FlatFragment]:
 
 async def _load_first_whole(
     client: Client,
-    stored: list[tuple[int, str]],
+    complete: list[tuple[int, str]],
     anchors: dict[FlatFragment, Anchor],
     layout: Layout | None,
     lookup: Lookup,
 ) -> Record:
     problem = DamagedError(f"{client.store.url} has no snapshot yet")
-    for step, site in stored:
+    for step, site in complete:
         try:
             record = parse_record(await snapshots.needed(client, at("rounds", step)))
             async with snapshots.downloaded(client, at("snapshots", step, site)) as files:
@@ -236,7 +235,8 @@ async def _replay(
             await result.collect()
         except DamagedError as error:
             return head, str(error)
-        await result.apply(anchors)
+        with stored.applying(member, head, record, anchors):
+            await result.apply(anchors)
         await result.add_fragments(anchors, lookup)
         head = record
     return head, ""

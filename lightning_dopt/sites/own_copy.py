@@ -52,7 +52,7 @@ class Saved:
     apart: Apart | None
     """``None`` unless the machine was training alone."""
     head: Record | None
-    """The last record of the run that the machine had applied; ``None`` in a copy of an earlier release."""
+    """The last record of the run that the machine had applied; ``None`` if the copy does not say."""
     is_damaged: bool = False
 
     async def load(self, anchors: dict[FlatFragment, Anchor], layout: Layout | None = None) -> bool:

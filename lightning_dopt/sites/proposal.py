@@ -38,15 +38,14 @@ class Proposal:
         self.round = self.layout.round_after(parent)
         self.asking = asking
         self.screen = Screen(parent.usual, self.round.fragments, self.layout.rounds_per_period)
-        if member.rules.screens_changes:
-            offers = self.screen.checked(offers, self.step)
+        offers = self.screen.checked(offers, self.step)
         self.offers = offers
         self.on_time = [offer for offer in offers if offer.step == self.step]
         late = [offer for offer in offers if offer.step != self.step and (offer.samples or offer.problem)]
         # A site that has returned from further ahead brings the steps that it took during its upload.
         most_steps = max(self.round.period, self.step - self.round.earlier)
         # In fitted rounds, healthy changes differ too much in age and length for that, and the screen guards the model.
-        by_majority = not ((self.layout.fitted or self.layout.plan.pools) and member.rules.screens_changes)
+        by_majority = not (self.layout.fitted or self.layout.plan.pools)
         self.listed = closing.weighed([*self.on_time, *late], self.step, most_steps, by_majority)
         # A run ends with the plain mean.
         is_tail = all(offer.reached < self.step for offer in self.on_time)
@@ -57,13 +56,11 @@ class Proposal:
         counted_keys = {offer.key for offer in self.counted}
         self.still = closing.still_in_all(offer for offer in offers if offer.key in counted_keys)
         self.returning = [offer for offer in self.listed if offer.returns and not offer.problem]
-        if not member.rules.returns_together:  # the others offer again in the next round
-            del self.returning[1:]
         self.merged = differences.together([offer for offer in self.returning if offer.share])
         with_shares = {offer.key: offer for offer in self.merged}
         self.listed = tuple(with_shares.get(offer.key, offer) for offer in self.listed)
         # A returning site has its own difference, and so would gain nothing from a sum of two.
-        self.sums = member.rules.returns_together and member.is_large and len(differences.terms(self.merged)) > 2
+        self.sums = member.is_large and len(differences.terms(self.merged)) > 2
         caught_up = {offer.number for offer in self.on_time if offer.samples or offer.returns}
         self.has_site_behind = bool(behind - caught_up)
 
@@ -93,11 +90,7 @@ class Proposal:
         if self._needs_snapshot(record):
             fastest_uploader = max(self.counted_on_time, key=lambda offer: offer.upload, default=self.own)
             record = replace(record, snapshot=fastest_uploader.site, tail_rounds=0, tail_bytes=0)
-        if not self.member.rules.extends_records:
-            return record
-        record = self._with_setting(record)
-        if self.member.rules.screens_changes:
-            record = self._with_sizes(record)
+        record = self._with_sizes(self._with_setting(record))
         return replace(record, calendar=self._calendar(record))
 
     def _calendar(self, record: Record) -> Calendar | None:

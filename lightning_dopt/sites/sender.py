@@ -216,12 +216,11 @@ class OfferSender:
             pieces, square = anchor.encode(flat, offer, due, self.member.number, self._listener(fragment))
             messages |= pieces
             total += square
-            if self.member.rules.screens_changes and not offer.written:
+            if not offer.written:
                 ranges += unmoved.ranges(fragment, anchor.values, flat)
         if not total < 1e200:  # also NaN; Offer.parse refuses norms from 1e100 on
             return replace(offer, problem=log.NOT_FINITE), {}
-        if self.member.rules.screens_changes:
-            offer = anchors.with_sizes(replace(offer, rate=self.member.rate), self.history.anchors, live)
+        offer = anchors.with_sizes(replace(offer, rate=self.member.rate), self.history.anchors, live)
         return replace(offer, norm=math.sqrt(total), unmoved=" ".join(ranges)), messages
 
     def _listener(self, fragment: FlatFragment) -> Listener | None:

@@ -210,7 +210,7 @@ async def download(
         is_known = number < len(known) and known[number] == listed["sha256"][number]
         if not is_known and (only is None or number in only):
             part_counts[number] = parts
-    # The indices of earlier releases have no sizes.
+    # Only the progress bar needs the sizes, so an index may lack them.
     sizes = listed.get("bytes") or [parts * LARGEST for parts in listed["parts"]]
     bar = ProgressBar(client.say, f"downloads {index.rpartition('/')[0]}", sum(sizes[number] for number in part_counts))
     with _refusing_full_disk(), ExitStack() as stack:

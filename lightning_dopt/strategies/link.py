@@ -29,8 +29,6 @@ class LinkRounds(ABC):
     """Whether all replicas are in the process group. A collective then reaches all of them, and waits for the link."""
     url: str | None = None
     """The address of the run's store, if it has one."""
-    began_earlier = False
-    """Whether that store has a run of 0.1.0, which keeps its defaults."""
     shapes: Mapping[str, list[int]] | None = None
     """The shapes of the weights that the run in that store trains, if it had a model when this machine entered."""
 

@@ -7,31 +7,31 @@ from collections.abc import Callable
 
 from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.hosted.folder import Folder
+from lightning_dopt_command.relay.messages import RELEASE
 from lightning_dopt_command.relay.uplink import Uplink
-from lightning_dopt_command.version import __version__
 
 
-def series_of(release: str) -> list[int]:
-    """Return the first two numbers of a release. Releases that share them train together in every way."""
-    return [int(number) for number in re.findall(r"[0-9]+", release)[:2]]
+def _series_of(release: str) -> list[int]:
+    """Return the format and the first two numbers of the version. Releases that share them train together."""
+    return [int(number) for number in re.findall(r"[0-9]+", release)[:3]]
 
 
-def releases_in_words(uplink: Uplink) -> str:
-    """Name the releases of this machine and of the host."""
-    return f"this machine has lightning_dopt {__version__}, and the host has {uplink.view.release or 'an earlier one'}"
-
-
-def check_release(uplink: Uplink, say: Callable[[str], None]) -> None:
-    """Compare the releases. A later one can join the runs of an earlier one.
+def check_release(uplink: Uplink) -> None:
+    """Compare the releases of this machine and of the host.
 
     Raises:
-        ValueError: the host has a later release.
+        ValueError: they differ; the line says which machine to update.
     """
-    of_host = series_of(uplink.view.release)
-    if of_host > series_of(__version__):
-        raise RefusalError(f"{releases_in_words(uplink)}; update this machine to the host's release")
-    if of_host < series_of(__version__):
-        say(f"{releases_in_words(uplink)}; if the run refuses this machine, update the host")
+    of_host = _series_of(uplink.view.release)
+    own = _series_of(RELEASE)
+    if of_host == own:
+        return
+    remedy = (
+        "update this machine to the host's release" if of_host > own else "update the host to this machine's release"
+    )
+    raise RefusalError(
+        f"this machine has lightning_dopt {RELEASE}, and the host has {uplink.view.release or 'an earlier one'}; {remedy}"
+    )
 
 
 def take_other_name(uplink: Uplink, folder: Folder, say: Callable[[str], None]) -> None:

@@ -119,13 +119,8 @@ class Folder:
                 held.remove(mark)
 
     def progress(self) -> progress.CommandProgress:
-        """Return how far the command has come. One with an earlier release only tells that it has joined."""
-        told = progress.CommandProgress.read(self.path)
-        if told is not None:
-            return told
-        if self.joined.exists():
-            return progress.CommandProgress(fits=1, stage="training")
-        return progress.CommandProgress()
+        """Return how far the command has come."""
+        return progress.CommandProgress.read(self.path) or progress.CommandProgress()
 
     def remember(self, place: places.RunPlace, hosts: bool) -> None:
         """Keep the name for the next start, and the way to the run for ``dopt status``, ``stop`` and ``export``."""

@@ -103,7 +103,7 @@ async def _enter(place: places.RunPlace, uplink: Uplink, folder: Folder, launche
             if launcher.has_taken_name:
                 door.take_other_name(uplink, folder, launcher.say)
             if uplink.is_connected or uplink.has_old_host:
-                door.check_release(uplink, launcher.say)
+                door.check_release(uplink)
                 return True
             await asyncio.sleep(TICK)
     finally:

@@ -22,7 +22,6 @@ from lightning_dopt_command.relay.tasks import Tasks
 from lightning_dopt_command.relay.uplink import Uplink
 from lightning_dopt_command.store import log, places
 from lightning_dopt_command.system import limits
-from lightning_dopt_command.version import __version__
 
 GRACE = 5.0
 """Seconds in which a command may notice by itself that another has failed."""
@@ -94,8 +93,7 @@ class FixedRanks:
             raise RefusalError(
                 f'fixed ranks need Linux, not {system.NAME}; use strategy="slow_link", without --lockstep'
             )
-        if door.series_of(uplink.view.release) != door.series_of(__version__):
-            raise RefusalError(f"{door.releases_in_words(uplink)}; fixed ranks need the same release, so update both")
+        door.check_release(uplink)
         uplink.tell(wants_number=True)
         await _until(lambda: uplink.name in uplink.view.names + uplink.view.surplus)
         names = uplink.view.names

@@ -126,7 +126,7 @@ def overview_of(name: str, readings: Iterable[Reading], now: float, in_lockstep:
     readings = list(readings)
     ordered = sorted(readings, key=lambda reading: reading.time)
     if not ordered:
-        return Overview(name, notes=["No machine has reported yet. Machines with an old release never report."])
+        return Overview(name, notes=["No machine has reported yet."])
     starts = _by_machine(readings)
     began = ordered[0].time
     states = {machine: _state(each[-1][-1], now) for machine, each in starts.items()}

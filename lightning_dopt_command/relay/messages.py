@@ -11,6 +11,11 @@ import struct
 from dataclasses import asdict, dataclass, field
 from typing import TypeVar
 
+from lightning_dopt_command.store.log import FORMAT
+from lightning_dopt_command.version import __version__
+
+RELEASE = f"format {FORMAT} (version {__version__})"
+"""How a host names its release. The launchers of all releases compare the numbers in it from the left."""
 PATH = "/launcher"
 ROUTE = struct.Struct("!HH16s")
 """The numbers of the receiver and the sender, and the attempt. A frame with nothing else says that its sender is connected."""
@@ -79,7 +84,7 @@ def as_text(message: Report | View) -> str:
 
 
 def parse(kind: type[Message], text: str) -> Message:
-    """Decode a message. Fields of later releases are left out.
+    """Decode a message. Unknown fields are left out, so that any release can read the host's.
 
     Raises:
         ValueError: the text is no such message.

@@ -8,8 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from lightning_dopt_command import atomic
-from lightning_dopt_command.relay.messages import FAILED, Report, View
-from lightning_dopt_command.version import __version__
+from lightning_dopt_command.relay.messages import FAILED, RELEASE, Report, View
 
 
 class Roster:
@@ -57,7 +56,7 @@ class Roster:
         """Return the state for the launchers."""
         reports = self._reports.items()
         return View(
-            release=__version__,
+            release=RELEASE,
             names=list(self.names),
             surplus=[name for name, report in reports if report.wants_number and name not in self.names],
             present=[name for name in self.names if name in self._reports],

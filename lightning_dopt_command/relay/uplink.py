@@ -45,7 +45,7 @@ class Uplink:
         self.taken_name = ""
         """The last name that the host has refused."""
         self.has_old_host = False
-        """Whether the host runs a release that has no such WebSocket."""
+        """Whether the host runs a release that has no such WebSocket, and so cannot name itself."""
 
     def tell(self, **changes: Any) -> None:
         """Change fields of the report."""
@@ -63,7 +63,7 @@ class Uplink:
                 dialer.abort()
                 pause = _FIRST_PAUSE if self.is_connected else min(2 * pause, _LONGEST_PAUSE)
                 self.is_connected = False
-                await asyncio.sleep(60.0 if self.has_old_host else pause)
+                await asyncio.sleep(pause)
         finally:
             await dialer.close()
 

@@ -104,15 +104,11 @@ def _parser() -> argparse.ArgumentParser:
     add("--per-node", "--per_node", type=count, default=1, metavar="K", help="ranks of each node (default 1)")
     add("--hosted", action="store_true", help="run the command under `dopt host` on node 0, `dopt join` on the others")
     add("--machines", type=count, default=1, metavar="N", help="with --hosted, that option of `dopt host` (default 1)")
-    # This abbreviation of --help would be ambiguous beside --hosted.
-    add("--h", action="help", help=argparse.SUPPRESS)
     speed = "Mbit/s of each node's link, in each direction (default 0: no limit)"
     add("--mbit", type=_number(float, 0.1, 100_000, or_zero=True), default=0.0, help=speed)
     add("--ms", type=_number(float, 0, 5000), default=0.0, help="milliseconds from node to node, one way (default 0)")
     loss = "percent of the packets that are lost, each way (default 0)"
     add("--loss", type=_number(float, 0, 100), default=0.0, metavar="PERCENT", help=loss)
-    # This abbreviation of --nodes would be ambiguous beside --nat.
-    add("--n", dest="nodes", type=count, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
     add("--nat", action="store_true", help="put all nodes but node 0 behind NAT; they reach only its open TCP ports")
     port = _number(int, 1, 65_535)
     opened = "with --nat, a port that node 0 accepts; may be repeated (default 29500)"

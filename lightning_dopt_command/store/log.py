@@ -1,4 +1,4 @@
-"""The objects of a run, and their keys. No object is ever changed.
+"""The objects of a run, and their keys. No object is ever changed, except that a migration replaces ``run.json``.
 
 ::
 
@@ -35,15 +35,6 @@
     stop/<random>                 written by ``dopt stop``
 
 ``<site>`` is the site's number and a random part for each start.
-
-Format 2 has added rounds that fit the link, and sites that train alone and return. A run of format 1 has neither, and its offers
-and records get none of their fields, so that sites of earlier releases can still take part in it.
-Format 3 has added what makes a script mean the same on all machines, the usual size of changes, and compact forms of large models.
-Format 4 has added the data of an offer, by which it is weighed, the notes of features, a key for hashes of samples and texts,
-and means of four bits, which the best-connected sites compute.
-Format 5 has added records with which several sites return.
-Format 6 stores the same, and its sites scale the steps of embedding tables.
-Runs of earlier formats keep their length and their rules.
 """
 
 from __future__ import annotations
@@ -62,7 +53,7 @@ from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.store.calendar import Calendar, LoopReport
 from lightning_dopt_command.store.client import Checksum, Client, DamagedError, Seal
 
-FORMAT = 7
+FORMAT = 8
 RUN, MODEL, STOP, CONSTANTS, LEFT = "run.json", "model.json", "stop", "constants", ".left"
 ALIVE, ENDED, FOUNDER = "alive", "ended", "founder"
 ALONE, ALONE_PARTS = "alone", "alone-parts"
@@ -173,7 +164,7 @@ class Offer:
     masked: bool = False
     """Whether the site rules out signs: it has masked gradients, or sparse changes."""
     unmoved: str = ""
-    """The ranges of the pieces that count as zero, from format 3 on; see :mod:`.unmoved`."""
+    """The ranges of the pieces that count as zero; see :mod:`.unmoved`."""
     variates: int | None = None
     """The step of the last update of the site's control variates for these tensors; ``None`` until they are switched on."""
     reports: bool = False
@@ -207,12 +198,12 @@ class Offer:
     progress: LoopReport | None = None
     """The report of a machine under a launcher. A record has its calendar instead."""
     data: str = ""
-    """A name of the site's training data, from format 4 on; see :mod:`lightning_dopt.sites.data_sets`."""
+    """A name of the site's training data; see :mod:`lightning_dopt.sites.data_sets`."""
     ranks: int = 1
     data_weight: float = 0.0
     """The weight that the user has given those data; 0 if none."""
     notes: dict[str, Any] | None = field(default=None, hash=False)
-    """The values of features by their names, from format 4 on. A new feature adds no field."""
+    """The values of features by their names. A new feature adds no field."""
 
     @cached_property
     def number(self) -> int:
@@ -342,7 +333,7 @@ class Setting:
     def plain(self) -> dict[str, Any]:
         """Return the fields under their stored keys."""
         values = _renamed(asdict(self), {"interval": "turn"})
-        if not self.lonely:  # sites of earlier releases do not know it
+        if not self.lonely:
             del values["lonely"]
         return values
 
@@ -421,9 +412,9 @@ class Record:
     sums_returns: bool = False
     """Whether sites read the sum of the returning models instead of each."""
     calendar: Calendar | None = None
-    """``None`` in the first record, and in runs without a launcher or of an earlier format."""
+    """``None`` in the first record, and in runs without a launcher."""
     usual: Usual | None = None
-    """``None`` in the first record, and in runs of an earlier format."""
+    """``None`` in the first record."""
     total_bytes: int = 0
     """Bytes to download in order to replay all rounds up to this one."""
     compact: bool = False
@@ -436,6 +427,8 @@ class Record:
     """The numbers of the sites that have returned from training alone, each with the step up to which the run has that work."""
     hashes: tuple[str, ...] = ()
     """In the first record of a large model, the hashes of the anchors. A site with the same needs no snapshot."""
+    is_of_earlier_release: bool = False
+    """Whether it has an earlier format. Only :mod:`lightning_dopt.sites.stored` asks."""
     digest: str = field(default="", compare=False)
     """Hash of the stored record, which the next one names as its parent."""
 
@@ -491,9 +484,10 @@ class Record:
     def encode(self) -> bytes:
         """Return the content of the record's object in the store."""
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.compare}
-        # Sites of earlier releases cannot read a record with fields that they do not know.
+        if not values.pop("is_of_earlier_release"):
+            values[_MARK] = FORMAT
         for f in fields(self):
-            if f.name in _LATER_FIELDS and values[f.name] == f.default:
+            if f.name in _OPTIONAL_FIELDS and values[f.name] == f.default:
                 del values[f.name]
         if self.setting is not None:
             values["setting"] = self.setting.plain()
@@ -504,15 +498,29 @@ class Record:
         return to_json({**values, "offers": [offer.plain() for offer in self.offers]})
 
 
-_SINCE_FORMAT_2 = ("setting", "samples", "replicas", "without_momentum", "returned", "calendar")
-_SINCE_FORMAT_3 = ("added", "still", "usual", "total_bytes", "compact", "exact", "served", "last_returns", "hashes")
-_LATER_FIELDS = (*_SINCE_FORMAT_2, *_SINCE_FORMAT_3, "averagers", "also_returned", "sums_returns")
+_OPTIONAL_FIELDS = (
+    *("setting", "samples", "replicas", "without_momentum", "returned", "also_returned", "sums_returns", "calendar"),
+    *("added", "still", "usual", "total_bytes", "compact", "exact", "served", "last_returns", "hashes", "averagers"),
+)
+"""Left out of a record while they have their defaults, since records are never deleted."""
+_MARK = "update_lightning_dopt"
+"""The key of a record's format. A running site of a release before format 8 fails on it, with an error that shows this name."""
 
 
 @lru_cache(maxsize=2)  # simulated sites share a process
 def parse_record(content: bytes) -> Record:
-    """Read a record."""
+    """Read a record.
+
+    Raises:
+        ValueError: it is of a newer release.
+    """
     given = json.loads(content)
+    version = given.pop(_MARK, 0)
+    if version > FORMAT:
+        raise RefusalError(
+            f"another machine has continued the run in format {version}; update this machine's lightning_dopt"
+        )
+    given["is_of_earlier_release"] = version < FORMAT
     given["offers"] = tuple(Offer(**offer) for offer in given["offers"])
     for name in ("fingerprint", "still", "without_momentum", "exact", "served", "hashes", "averagers", "also_returned"):
         given[name] = tuple(given.get(name, ()))

@@ -49,7 +49,7 @@ async def lines(client: Client) -> list[str]:
     for site in filter(SITE.fullmatch, await client.names(CAPACITY)):
         with suppress(DamagedError, ValueError, TypeError):
             stored = dict(json.loads(await client.read(f"{CAPACITY}/{site}") or b""))
-            verdict = Verdict(**{"slows": stored.pop("leaves", False), **stored})  # its name in format 4
+            verdict = Verdict(**stored)
             if NAME.fullmatch(verdict.name):
                 found.append(str(verdict))
     return found

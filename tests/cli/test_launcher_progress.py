@@ -1,5 +1,6 @@
 """Launchers check a machine before its command starts, and then follow its steps. The commands have no torch."""
 
+import re
 import shutil
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 
 from lightning_dopt_command.hosted.steps import Hang, Restarts
 from lightning_dopt_command.readings import FINISHED, Reading
+from lightning_dopt_command.relay.messages import RELEASE
 from tests.support.hosted_commands import machines as machines
 from tests.support.hosted_commands import python
 
@@ -90,19 +92,25 @@ def test_copies_of_folders_get_names_of_their_own(machines):
     assert [path.read_text() for path in Path().glob("*/starts")] == ["."] * 3
 
 
-def test_an_earlier_release_is_told_to_update(machines):
-    machines.host(setting="import lightning_dopt_command.relay.roster as roster; roster.__version__ = '99.0.0'")
+@pytest.mark.parametrize(
+    ("setting", "line"),
+    [
+        ("roster.RELEASE = 'format 99 (version 0.1.0)'", "(version 0.1.0); update this machine to the host's release"),
+        ("roster.RELEASE = '0.8.0'", "the host has 0.8.0; update the host to this machine's release"),
+        ("messages.PATH = '/unknown'", "the host has an earlier one; update the host to this machine's release"),
+    ],
+)
+def test_another_release_is_refused_with_the_machine_to_update(machines, setting, line):
+    machines.host(setting=f"from lightning_dopt_command.relay import messages, roster; {setting}")
     joiner = machines.join("a/invitation", *python(REPORTS))
     assert joiner.status() == 2
-    assert joiner.said.endswith("the host has 99.0.0; update this machine to the host's release\n")
+    assert joiner.said.endswith(line + "\n")
     assert not Path("b/name").exists()
 
 
-def test_a_host_of_an_earlier_release_can_be_joined(machines):
-    machines.host(setting="import lightning_dopt_command.relay.messages as messages; messages.PATH = '/unknown'")
-    joiner = machines.join("a/invitation", *python(REPORTS))
-    assert joiner.status() == 0
-    assert "the host has an earlier one" in joiner.said
+def test_the_launcher_of_an_earlier_release_takes_the_host_for_a_later_one():
+    """Up to 0.8.0, it refuses a host if the first two numbers of that release are larger than its own."""
+    assert [int(number) for number in re.findall(r"[0-9]+", RELEASE)[:2]] > [0, 8]
 
 
 def test_a_machine_with_its_own_copy_starts_while_the_host_is_away(machines):

@@ -1,6 +1,7 @@
-"""Hosted runs from format 3 on, interrupted in the middle, with the folders of both machines: of ``slow_link``, and of fixed ranks.
+"""Hosted runs from format 2 on, interrupted in the middle, with the folders of both machines: of ``slow_link``, and of fixed ranks.
 
-The two machines of ``slow_link`` have different data, and the second is slower.
+The two machines of ``slow_link`` have different data, and the second is slower. ``0.7.0`` has the buckets of format 6.
+0.8.0 has written ``format2_script``, ``format3_compiled`` and ``format3_ordered``, with its ``FORMAT`` set to that number.
 """
 
 import json
@@ -66,6 +67,14 @@ class Factored(Regression):
         return LowRank(0.5, "factored")
 
 
+class Compiled(Regression):
+    """Runs before format 4 have the wrapper in the names of its tensors."""
+
+    def __init__(self):
+        super().__init__()
+        self.net = torch.compile(self.net, backend="eager")
+
+
 class Interrupt(Callback):
     def __init__(self, step):
         self.step = step
@@ -75,18 +84,19 @@ class Interrupt(Callback):
             raise RuntimeError("interrupted")
 
 
-def loader(seed, samples):
+def loader(seed, samples, shuffle=False):
     inputs = torch.randn(samples, 4, generator=torch.Generator().manual_seed(seed))
-    return DataLoader(TensorDataset(inputs, inputs.sum(1, keepdim=True).tanh()), 8, shuffle=seed < 2)
+    return DataLoader(TensorDataset(inputs, inputs.sum(1, keepdim=True).tanh()), 8, shuffle=shuffle)
 
 
-def script(machine, interrupted_at=None, make=Regression):
+def script(machine, interrupted_at=None, make=Regression, is_ordered=False):
     sys.argv = ["train.py"]  # a restart checkpoint belongs to its command line
     torch.manual_seed(0)
     module = make()
     callbacks = [Interrupt(interrupted_at), ModelCheckpoint("best", monitor="val_loss")]
-    trainer = machine.trainer(callbacks, max_epochs=EPOCHS)
-    trainer.fit(module, loader(machine.number, 80), loader(2, 16))
+    trainer = machine.trainer(callbacks, max_epochs=EPOCHS, use_distributed_sampler=not is_ordered)
+    data = loader(0, 80) if is_ordered else loader(machine.number, 80, shuffle=True)
+    trainer.fit(module, data, loader(2, 16))
     return module.state_dict(), trainer.current_epoch
 
 
@@ -99,8 +109,8 @@ def archive(name):
     return FROZEN / "sites" / f"{name}.zip"
 
 
-def slow_link_files(folder, make=Regression):
-    hosted(partial(script, interrupted_at=INTERRUPTED_AT, make=make), folder, slower=2, check=False)
+def slow_link_files(folder, interrupted_at=INTERRUPTED_AT, **options):
+    hosted(partial(script, interrupted_at=interrupted_at, **options), folder, slower=2, check=False)
     model = read_model(str(folder / "objects"))
     weights = {name: values.tolist() for name, values in model["state_dict"].items()}
     expected = json.dumps({"step": model["step"], "weights": weights})
@@ -124,6 +134,3 @@ def main():
     freeze(archive(f"format{FORMAT}"), slow_link_files)
     freeze(archive(f"format{FORMAT}_target"), partial(slow_link_files, make=WithTarget))
     freeze(archive(f"format{FORMAT}_fixed_ranks"), fixed_ranks_files)
-    # These have the buckets of format 6, and the checkpoints of format 7.
-    freeze(archive("0.7.0"), slow_link_files)
-    freeze(archive("0.7.0_fixed_ranks"), fixed_ranks_files)

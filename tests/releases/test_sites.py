@@ -1,21 +1,31 @@
-"""The second promise for runs of sites: a store and its sites' checkpoints continue as their release continued them."""
+"""The second promise for runs of sites: a store and its sites' checkpoints open whole, and continue by today's rule."""
 
+import asyncio
+import copy
 import json
 import shutil
 import zipfile
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
 
 from lightning_dopt import plans
+from lightning_dopt._utils.identity import identity
+from lightning_dopt.sites import snapshots, trees
 from lightning_dopt.sites.model import read_model
 from lightning_dopt_command.overview.commands import command
+from lightning_dopt_command.store import log
+from lightning_dopt_command.store.client import Client
+from lightning_dopt_command.store.stores import FolderStore
 from tests.releases import fine_tunes, hosted, scripts, sites
 from tests.support import hosted_scripts
 from tests.support.relayed_ranks import machines as machines
 from tests.support.relayed_ranks import results_of
+from tests.support.trainer_tools import Regressor
 from tests.support.virtual_host import small
 from tests.support.virtual_sites import Run
 from tests.support.virtual_store import run_virtually
@@ -23,30 +33,110 @@ from tests.support.virtual_store import run_virtually
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 pytest.importorskip("cryptography")
 
-BY_PROCESSOR = {"net.1.bias": 0.1, "net.2.running_mean": 0.03, "net.2.running_var": 1e-3}
-"""Wider tolerances. BatchNorm cancels the bias before it, so its gradient is rounding noise, which Adam turns into steps."""
-
 
 def tensors(states):
     return [{name: torch.tensor(values) for name, values in state.items()} for state in states]
 
 
-def test_a_sealed_run_with_the_default_plan_continues_to_the_weights_of_its_release(tmp_path):
+def stored_run(folder, secret=None):
+    """Return the manifest of a run, and the records that today's code has written."""
+
+    async def read():
+        client = Client(FolderStore(folder), 1.0, print)
+        manifest = await log.open_run(client, secret)
+        records = [await log.read_record(client, step) for step in await log.steps_after(client, -1)]
+        return manifest, [record for record in records if not record.is_of_earlier_release]
+
+    return asyncio.run(read())
+
+
+def outer_options(folder):
+    """Return the options of the first outer optimizer in the newest snapshot of a sealed run."""
+
+    async def read():
+        client = Client(FolderStore(folder), 1.0, print)
+        await log.open_run(client, sites.SECRET)
+        (step, site), *_ = await snapshots.complete(client, 0)
+        async with snapshots.downloaded(client, log.at("snapshots", step, site)) as files:
+            return trees.read(files[0])["optimizer"]["param_groups"][0]
+
+    return asyncio.run(read())
+
+
+class Resumed(Regressor):
+    """Checks at its first batch that it has the state of its checkpoint."""
+
+    saved = None
+
+    def on_load_checkpoint(self, checkpoint):
+        self.saved = copy.deepcopy(checkpoint)
+
+    def on_train_batch_start(self, *_):
+        saved, self.saved = self.saved, None
+        if saved is not None:
+            trainer = self.trainer
+            assert trainer.global_step == saved["global_step"]
+            state = trainer.optimizers[0].state_dict()["state"]
+            assert {int(each["step"]) for each in state.values()} == {trainer.global_step}
+            assert trainer.lr_scheduler_configs[0].scheduler.state_dict() == saved["lr_schedulers"][0]
+
+
+@pytest.mark.parametrize(("name", "sync_every"), [("format1", None), ("0.8.0_scaled_nesterov", 8)])
+def test_a_run_with_another_outer_step_continues_with_that_of_today(name, sync_every, tmp_path, monkeypatch):
+    zipfile.ZipFile(scripts.archive(name)).extractall(tmp_path)
+    monkeypatch.setenv("DOPT_SECRET", sites.SECRET)
+    plan = plans.slow_link(sync_every)
+    first, second = tensors(sites.fit(tmp_path, resume=True, make=Resumed, plan=plan))
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+    exported = read_model(str(tmp_path / "run"))["state_dict"]
+    torch.testing.assert_close(exported, first, check_dtype=False)
+
+    manifest, records = stored_run(tmp_path / "run", sites.SECRET)
+    assert (manifest["format"], manifest["plan"]) == (log.FORMAT, identity(plan))
+    assert [record.step for record in records] == [20, 24, 28, 32, 36, 40]
+    # The ramp has begun again, and the first fragment has had two whole rounds since.
+    outer = plan.syncs[0].outer
+    expected = outer.build([torch.zeros(1)])
+    for _ in range(2):
+        outer.begin_step(expected, 2)
+    assert outer_options(tmp_path / "run") == expected.state_dict()["param_groups"][0] | {"params": mock.ANY}
+
+
+def test_an_export_replays_the_rounds_of_both_outer_steps(tmp_path, monkeypatch):
     zipfile.ZipFile(sites.FILE).extractall(tmp_path)
-    expected = json.loads((tmp_path / "weights.json").read_text())
-    for found, stored in zip(tensors(sites.fit(tmp_path, resume=True)), tensors(expected), strict=True):
-        assert found.keys() == stored.keys()
-        for name in stored:
-            torch.testing.assert_close(found[name], stored[name], rtol=0, atol=BY_PROCESSOR.get(name, 1e-5))
+    monkeypatch.setenv("DOPT_SECRET", sites.SECRET)
+    trained, _ = tensors(sites.fit(tmp_path, resume=True))
+    for snapshot in sorted((tmp_path / "run" / "snapshots").iterdir())[1:]:
+        shutil.rmtree(snapshot)
+    torch.testing.assert_close(read_model(str(tmp_path / "run"))["state_dict"], trained, check_dtype=False)
 
 
-@pytest.mark.parametrize("release", fine_tunes.RELEASES)
+def test_a_run_with_a_removed_outer_optimizer_is_exported(tmp_path, monkeypatch):
+    zipfile.ZipFile(scripts.archive("0.8.0_scaled_nesterov")).extractall(tmp_path)
+    monkeypatch.setenv("DOPT_SECRET", sites.SECRET)
+    expected, model = json.loads((tmp_path / "model.json").read_text()), read_model(str(tmp_path / "run"))
+    assert model["step"] == expected["step"]
+    torch.testing.assert_close([model["state_dict"]], tensors([expected["weights"]]), check_dtype=False)
+
+
 @pytest.mark.parametrize("name", fine_tunes.SITES)
-def test_fine_tunes_continue_to_the_weights_of_their_release(name, release, tmp_path):
-    zipfile.ZipFile(fine_tunes.FILES_OF_SITES[release]).extractall(tmp_path)
+def test_fine_tunes_of_the_release_with_the_same_rule_continue_to_its_weights(name, tmp_path):
+    zipfile.ZipFile(fine_tunes.FILES_OF_SITES["0.8.0"]).extractall(tmp_path)
     expected = json.loads((tmp_path / "weights.json").read_text())[name]
     found = sites.fit(tmp_path / name, resume=True, **fine_tunes.SITES[name])
     torch.testing.assert_close(tensors(found), tensors(expected), rtol=0, atol=1e-5)
+
+
+@pytest.mark.parametrize("name", fine_tunes.SITES)
+def test_fine_tunes_of_an_earlier_rule_continue_by_that_of_today(name, tmp_path):
+    zipfile.ZipFile(fine_tunes.FILES_OF_SITES["0.7.0"]).extractall(tmp_path)
+    by_earlier_rule, _ = tensors(json.loads((tmp_path / "weights.json").read_text())[name])
+    first, second = tensors(sites.fit(tmp_path / name, resume=True, **fine_tunes.SITES[name]))
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+    distance = max((first[key] - by_earlier_rule[key]).abs().max() for key in first)
+    print("DISTANCE", distance)
+    assert (distance > 1e-4) == (name == "adapters")  # the layout of the other run fixes its unrotated signs
+    assert distance < 0.1
 
 
 def test_its_export_is_the_model_of_its_newest_round(tmp_path, monkeypatch):
@@ -70,12 +160,23 @@ def test_a_hosted_run_of_format_2_is_exported_and_continued(tmp_path):
     site = run_virtually(run.site(0))
     assert site.skipped >= expected["step"]
     assert site.head.reached == run.steps
+    # Releases before format 8 pass the stored keys to the constructor of their records.
+    assert run.records[-1]["update_lightning_dopt"] == log.FORMAT
+
+
+def test_a_machine_is_refused_if_one_of_an_earlier_release_closes_its_rounds(monkeypatch):
+    encode = log.Record.encode
+    monkeypatch.setattr(log.Record, "encode", lambda record: encode(replace(record, is_of_earlier_release=True)))
+    with pytest.raises(ValueError, match="still closes the rounds; stop that machine and update it"):
+        run_virtually(Run(plans.slow_link(4), 8).site(0))
 
 
 @pytest.mark.parametrize(
     ("name", "make"),
     [
+        ("format2_script", scripts.Regression),
         ("format3", scripts.Regression),
+        ("format3_compiled", scripts.Compiled),
         ("format4", scripts.Regression),
         ("format4_target", scripts.WithTarget),
         ("format5", scripts.Regression),
@@ -85,6 +186,8 @@ def test_a_hosted_run_of_format_2_is_exported_and_continued(tmp_path):
         ("0.7.0", scripts.Regression),
         ("format7", scripts.Regression),
         ("format7_target", scripts.WithTarget),
+        # 8 ("format8", scripts.Regression),
+        # 8 ("format8_target", scripts.WithTarget),
     ],
 )
 def test_a_hosted_script_is_exported_and_resumes_from_its_machines_checkpoints(name, make, tmp_path):
@@ -98,7 +201,24 @@ def test_a_hosted_script_is_exported_and_resumes_from_its_machines_checkpoints(n
         assert "Restored all states" in outcome.said
         assert outcome.batches[0].step >= expected["step"]
         assert outcome.result[1] == scripts.EPOCHS
+        assert ("is of an earlier release" in host.said) == (not name.startswith(f"format{log.FORMAT}"))
+        assert "script has changed" not in outcome.said
     torch.testing.assert_close(host.result[0], other.result[0], rtol=0, atol=0)
+    manifest, records = stored_run(tmp_path / "objects")
+    assert manifest["format"] == log.FORMAT
+    assert records[-1].ends_run
+    assert records[-1].usual is not None
+    assert all(offer.data for record in records for offer in record.counted)
+
+
+def test_the_epochs_of_an_earlier_run_divide_an_ordered_loader_from_now_on(tmp_path):
+    zipfile.ZipFile(scripts.archive("format3_ordered")).extractall(tmp_path)
+    outcomes = hosted_scripts.hosted(partial(scripts.script, is_ordered=True), tmp_path, slower=2)
+    for outcome in outcomes:
+        assert "Restored all states" in outcome.said
+        assert "read the same batches" not in outcome.said
+        assert outcome.result[1] == scripts.EPOCHS
+    print("BATCHES", [o.batches for o in outcomes], [o.said for o in outcomes])
 
 
 def test_a_new_machine_takes_the_low_rank_layers_of_an_earlier_run(tmp_path):

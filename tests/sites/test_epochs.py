@@ -272,14 +272,6 @@ def test_data_that_the_user_divides_are_read_whole_and_those_that_it_orders_are_
     assert all(run.result.read == sorted(run.result.read) for run in runs)
 
 
-def test_a_run_of_format_3_keeps_reading_an_ordered_loader_whole(tmp_path, monkeypatch):
-    monkeypatch.setattr("lightning_dopt_command.store.log.FORMAT", 3)
-    ordered = partial(fit, data=lambda _: DataLoader(rows(), 4), max_epochs=1, use_distributed_sampler=False)
-    runs = hosted(ordered, tmp_path)
-    assert reads(runs) == dict.fromkeys(range(64), 2)
-    assert "read the same batches" in runs[1].said
-
-
 @pytest.mark.parametrize("sampler", [RandomSampler, SubsetRandomSampler], ids=lambda kind: kind.__name__)
 def test_machines_with_different_devices_and_batches_divide_the_order_of_a_sampler(tmp_path, sampler):
     class Noting(Model):
@@ -436,12 +428,6 @@ def test_code_that_compares_the_step_with_the_estimate_reaches_its_end(tmp_path)
 
     runs = hosted(partial(fit, model=Annealing, max_epochs=4), tmp_path, late=20)
     assert [run.result.read for run in runs] == [[1.0], [1.0]]
-
-
-def test_a_run_of_an_earlier_format_keeps_its_length(tmp_path, monkeypatch):
-    monkeypatch.setattr("lightning_dopt_command.store.log.FORMAT", 2)
-    runs = hosted(partial(fit, max_epochs=2), tmp_path, late=4)
-    assert [run.result.step for run in runs] == [32, 32]
 
 
 def test_a_hook_that_needs_batches_does_not_end_a_late_machine(tmp_path):

@@ -1,22 +1,16 @@
-"""A feature needs only its hooks and a line in the list, and an older format has fewer features."""
+"""A feature needs only its hooks and a line in the list."""
 
-import json
-import re
-from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
 import torch
 from lightning.pytorch import LightningModule
 
-import lightning_dopt
 from lightning_dopt.sites.features.base import SiteFeature, attachment_key
 from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.sites.rules import Rules
 from lightning_dopt.strategies.machine.features import FEATURES, features_of
 from lightning_dopt.strategies.machine.features.base import Feature
-from lightning_dopt_command.store import log
-from lightning_dopt_command.store.client import DamagedError
 from tests.support.hosted_scripts import hosted
 
 LAUNCHED = SiteOptions("a", folder=Path("run"))
@@ -77,7 +71,7 @@ class Line(LightningModule):
 
 @pytest.mark.slow
 def test_a_feature_is_added_through_its_hooks_alone(tmp_path, monkeypatch):
-    monkeypatch.setitem(FEATURES, Greetings, lambda rules: rules.checks_itself)
+    monkeypatch.setitem(FEATURES, Greetings, lambda rules: rules.has_launcher)
 
     def script(machine):
         module = Line()
@@ -88,26 +82,5 @@ def test_a_feature_is_added_through_its_hooks_alone(tmp_path, monkeypatch):
         assert outcome.result == ({"machine0": 24, "machine1": 24}, ["machine0", "machine1"])
 
 
-def test_each_format_has_the_features_of_the_one_before():
-    lists = [features_of(Rules.of(number, LAUNCHED)) for number in range(1, log.FORMAT + 1)]
-    assert [len(features) for features in lists] == [3, 3, 6, 7, 7, 8, 8]
-    assert lists[-1] == list(FEATURES)
-    assert all(set(lists[number]) <= set(lists[number + 1]) for number in range(len(lists) - 1))
-
-
-def test_the_present_format_has_all_rules():
-    assert [name for name, is_on in asdict(Rules.of(log.FORMAT, LAUNCHED)).items() if not is_on] == ["first_edition"]
-
-
-def test_only_the_rules_compare_the_format_of_a_run():
-    package = Path(lightning_dopt.__file__).parent
-    files = [path for folder in ("sites", "strategies", "loops") for path in (package / folder).rglob("*.py")]
-    assert [path.name for path in files if re.search(r"format\b\S* *[<>]=? *\d", path.read_text())] == ["rules.py"]
-
-
-@pytest.mark.parametrize("notes", [["no mapping"], {"long": "x" * log.LONGEST_NOTES}, {"number": float("nan")}])
-def test_notes_that_a_record_cannot_repeat_make_an_offer_invalid(notes):
-    offer = log.Offer("0-00000000", "a", 4, notes={"steps": 3})
-    assert log.Offer.parse(log.to_json(offer.plain()), offer.site, 4) == offer
-    with pytest.raises(DamagedError):
-        log.Offer.parse(json.dumps(replace(offer, notes=notes).plain()).encode(), offer.site, 4)
+def test_a_launched_machine_has_all_features():
+    assert features_of(Rules.of(LAUNCHED)) == list(FEATURES)

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import json
-import zipfile
-from pathlib import Path
 
 import pytest
 import torch
@@ -17,7 +14,7 @@ from lightning_dopt_command.store.client import now
 from tests.support.fitted_links import plain_signs as plain_signs  # these sites know no optimizer, so none rotates
 from tests.support.site_rounds import anchors_at, simulated
 from tests.support.virtual_host import counted_samples, have_one_model, hosted_run, rungs_of, train_at_host
-from tests.support.virtual_sites import Run, content
+from tests.support.virtual_sites import Run
 from tests.support.virtual_store import VirtualStore, run_virtually
 
 NEAR, FAR = {}, {"latency": 0.1}
@@ -107,18 +104,6 @@ def test_weights_follow_the_samples():
     train_at_host(run, [1.0, 1.0], [NEAR, NEAR], samples=[12, 4])
     weights = {offer["name"]: offer["weight"] for offer in run.records[-8]["counted"]}
     assert weights == pytest.approx({"0": 0.75, "1": 0.25})
-
-
-def test_a_run_of_format_1_gets_nothing_that_its_release_cannot_read():
-    run = Run(plans.slow_link(4, outer_lr=0.7), 10)
-    with zipfile.ZipFile(Path(__file__).with_name("format_1.zip")) as stored:
-        for key in stored.namelist():
-            run.bucket.write(key, stored.read(key))
-    run_virtually(run.site(0, steps=16))
-    assert json.loads(run.bucket.objects["run.json"].rpartition(b'\n{"sha256"')[0])["format"] == 1
-    last = json.loads(content(run.bucket.objects, "rounds/0000000016"))
-    assert not last.keys() & {"setting", "samples", "replicas", "returned"}
-    assert not last["offers"][0].keys() & {"latency", "transfer", "encoding", "signs", "returns", "share"}
 
 
 @pytest.mark.slow

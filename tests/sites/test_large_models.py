@@ -96,9 +96,7 @@ def test_machines_train_during_the_first_snapshot_and_the_export_needs_no_last_o
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("version", "corrections"), [(4, [0, 1, 2]), (5, [0, 0, 0])])
-def test_differences_from_one_model_give_the_mean_and_not_the_sum(version, corrections, monkeypatch):
-    monkeypatch.setattr("lightning_dopt_command.store.log.FORMAT", version)
+def test_differences_from_one_model_give_the_mean_and_not_the_sum(monkeypatch):
     world = ScaledRun(135e6, 2.0)
     brought = []
     difference_of = differences.of
@@ -119,7 +117,7 @@ def test_differences_from_one_model_give_the_mean_and_not_the_sum(version, corre
 
     monkeypatch.setattr(differences, "of", noting)
     world.play(story())
-    assert [len(offer.get("corrections", ())) for offer in world.returns()] == corrections
+    assert [len(offer.get("corrections", ())) for offer in world.returns()] == [0, 0, 0]
     mean = torch.stack([own for own, _ in brought]).mean(0)
     history = max((site.history for site in world.run.sites.values()), key=lambda history: history.head.step)
     merged = next(iter(history.anchors.values())).values

@@ -62,15 +62,6 @@ def test_another_machine_stores_the_mean_if_the_first_does_not(monkeypatch):
     assert not list(run.faults())
 
 
-@slow
-def test_a_run_of_format_4_takes_one_return_in_a_record(monkeypatch):
-    monkeypatch.setattr(log, "FORMAT", 4)
-    run = Simulation(replace(LONG_OUTAGE, by_epochs=False))
-    assert [len(record.merged) for record in run.records if record.merged] == [1] * 4
-    assert not any(b"_returned" in record.encode() or b"sums_" in record.encode() for record in run.records)
-    assert not list(run.faults())
-
-
 @pytest.mark.parametrize("of_run", [0, 60])
 def test_returning_models_count_by_the_samples_that_only_they_have_seen(of_run):
     samples, models = [10, 20, 30], [1.0, 5.0, -2.0]

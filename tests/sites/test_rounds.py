@@ -12,7 +12,7 @@ import torch
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
-from lightning_dopt.outer import BoundedNesterov, ScaledNesterov, shaping
+from lightning_dopt.outer import BoundedNesterov, Nesterov, shaping
 from lightning_dopt.sites import closing, trees
 from lightning_dopt.sites.forecast import bucket_lines, forecast_layout
 from lightning_dopt.sites.layout import Layout, check_plan
@@ -48,7 +48,7 @@ def test_three_sites_equal_the_simulation_bit_for_bit(name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("isotropic", [True, False])
-@pytest.mark.parametrize("outer", [ScaledNesterov(), BoundedNesterov(), BoundedNesterov(roles={"tokens": "table"})])
+@pytest.mark.parametrize("outer", [Nesterov(0.7, 0.5), BoundedNesterov(), BoundedNesterov(roles={"tokens": "table"})])
 def test_sites_treat_a_vocabulary_as_the_simulation_does(isotropic, outer, monkeypatch):
     def tensors():
         return start({"tokens": (30_000, 2), "h.0.w": (8, 6)})

@@ -6,7 +6,6 @@ import torch
 import lightning_dopt as dopt
 from lightning_dopt.sites.model import read_model
 from lightning_dopt.sync.ladder import codec_of, rotating_codec
-from lightning_dopt_command.store import log
 from tests.support.hosted_scripts import ddp, hosted
 from tests.support.trainer_tools import Regressor, regression
 
@@ -41,13 +40,12 @@ def assert_exported(folder, outcomes):
 
 
 @pytest.mark.parametrize(
-    ("run", "run_format", "until", "stays"),
-    [(ddp, 3, 100, True), (hosted, 3, 100, True), (hosted, 3, 8, False), (hosted, 2, 100, False)],
+    ("run", "until", "stays"),
+    [(ddp, 100, True), (hosted, 100, True), (hosted, 8, False)],
 )
-def test_signs_spare_a_parameter_while_it_has_no_learning_rate(tmp_path, monkeypatch, run, run_format, until, stays):
-    monkeypatch.setattr(log, "FORMAT", run_format)
+def test_signs_spare_a_parameter_while_it_has_no_learning_rate(tmp_path, monkeypatch, run, until, stays):
     monkeypatch.setattr(WithoutRate, "until", until)
-    outcomes = run(lambda machine: fit(machine, WithoutRate()), tmp_path, machines=2 if run_format == 3 else 1)
+    outcomes = run(lambda machine: fit(machine, WithoutRate()), tmp_path)
     start = WithoutRate().state_dict()
     for outcome in outcomes:
         unmoved = [name for name in start if torch.equal(start[name], outcome.result[name])]
@@ -57,16 +55,14 @@ def test_signs_spare_a_parameter_while_it_has_no_learning_rate(tmp_path, monkeyp
 
 
 @pytest.mark.parametrize(
-    ("run", "run_format", "precision", "codec"),
+    ("run", "precision", "codec"),
     [
-        (ddp, 3, "bf16-true", rotating_codec()),
-        (hosted, 3, "bf16-true", rotating_codec()),
-        (hosted, 3, "32-true", codec_of(1)),
-        (hosted, 2, "bf16-true", codec_of(1)),
+        (ddp, "bf16-true", rotating_codec()),
+        (hosted, "bf16-true", rotating_codec()),
+        (hosted, "32-true", codec_of(1)),
     ],
 )
-def test_one_bit_rotates_weights_of_16_bits_in_new_runs(tmp_path, monkeypatch, run, run_format, precision, codec):
-    monkeypatch.setattr(log, "FORMAT", run_format)
+def test_one_bit_rotates_weights_of_16_bits(tmp_path, run, precision, codec):
 
     class Checked(Regressor):
         def on_train_batch_end(self, *_):
@@ -77,6 +73,6 @@ def test_one_bit_rotates_weights_of_16_bits_in_new_runs(tmp_path, monkeypatch, r
     def script(machine):
         return fit(machine, Checked(), precision=precision)
 
-    outcomes = run(script, tmp_path, machines=2 if run_format == 3 else 1)
+    outcomes = run(script, tmp_path)
     if run is hosted:
         assert_exported(tmp_path, outcomes)

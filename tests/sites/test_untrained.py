@@ -9,7 +9,6 @@ from lightning.pytorch import Callback, callbacks
 from torch import nn
 
 from lightning_dopt.sites import closing
-from lightning_dopt_command.store import log
 from lightning_dopt_command.store.log import Offer
 from tests.support.hosted_scripts import ddp, hosted
 from tests.support.whole_models import Unseeded, assert_equal, assert_one_model, loader, loss_of, state_of
@@ -261,12 +260,3 @@ def test_all_machines_end_with_one_average_over_time(tmp_path, kind, options):
     torch.testing.assert_close(first["state"]["head.weight"], first["average"]["head.weight"], rtol=0, atol=tolerance)
     if kind == "ema" and "late" in options:
         assert second["updates"] > 0
-
-
-def test_a_run_of_format_2_still_compares_its_frozen_weights(tmp_path, monkeypatch):
-    monkeypatch.setattr(log, "FORMAT", 2)
-    hosted(lambda machine: with_teacher(machine, 8), tmp_path, machines=1)
-    assert not (tmp_path / "objects" / log.STATES).exists()
-    shutil.rmtree(tmp_path / "machine0")
-    (refused,) = hosted(with_teacher, tmp_path, machines=1, check=False)
-    assert "the run has different frozen weights" in refused.said

@@ -16,6 +16,8 @@ PRELUDE = """
 import json, os, pathlib, signal, subprocess, sys, time
 here = pathlib.Path(os.environ["DOPT_DIR"])
 def join():
+    if not (here / "progress.json").exists():
+        (here / "progress.json").write_text('{"fits": 1, "stage": "training"}')
     (here / "joined").touch()
 def until(name):
     while not os.path.exists(name):

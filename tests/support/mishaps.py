@@ -24,6 +24,7 @@ from lightning_dopt.sites.features.variates import SiteVariates
 from lightning_dopt.sites.layout import Layout
 from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.sites.site import Site
+from lightning_dopt.strategies.machine.names import TensorNames
 from lightning_dopt.strategies.machine.rates import scheduled_share
 from lightning_dopt.strategies.machine.traits import attach_traits
 from lightning_dopt_command.store import log, stores
@@ -230,7 +231,7 @@ class Simulation:
             link, options, self._plan, self.warnings.append, f"{self._starts:08x}", self.said.append
         )
         layout = Layout(self._plan, {name: weight.shape for name, weight in classifier.weights.items()})
-        traits = attach_traits(layout, classifier, classifier.weights, entry.rules)
+        traits = attach_traits(layout, classifier, classifier.weights, TensorNames(are_plain=True))
         limit = {"max_epochs": EPOCHS} if scenario.by_epochs else {"max_steps": scenario.steps}
         report = LoopReport(data=str(machine.data), rate=1 / scenario.batches(machine.data), ends=AT_LIMIT, **limit)
         features = [SiteCalendar(report), *map(SiteVariates, filter(None, [traits.control_variates()]))]

@@ -81,12 +81,12 @@ class SiteCalendar(SiteFeature):
     @override
     def describe(self, hosted: Saved | None) -> dict[str, Any]:
         if hosted is not None:
-            self._epochs_of_copy = gathering.epochs_of_copy(hosted.record, self._progress)
+            self._epochs_of_copy = gathering.epochs_at(hosted.record, self._progress)
         return {}
 
     @override
     async def prepare(self, start: Start) -> None:
-        """Agree on a calendar, if this machine begins the run or continues it after an end."""
+        """Agree on a calendar, if this machine begins the run, continues it after an end, or finds it without one."""
         site = self.site
         site.counter.has_calendar = site.history.has_calendar = self._progress is not None
         head = site.head
@@ -97,6 +97,8 @@ class SiteCalendar(SiteFeature):
         elif head.calendar and not site.stopped and gathering.continues(head, self._progress, start.wanted_since):
             epochs = head.calendar.epochs
             site.history.continues = head
+        elif head.calendar is None and self._progress is not None:  # no machine with a launcher has trained yet
+            epochs = gathering.epochs_at(head, self._progress)
         else:
             return
         own = None if self._progress is None else self.report()
@@ -119,7 +121,7 @@ class SiteCalendar(SiteFeature):
     def _kept(self, offer: Offer) -> float:
         """Return the share of this start's samples that the model has, or will get."""
         site = self.site
-        if not (site.live.samples and site.member.rules.returns_together):
+        if not site.live.samples:
             return 1.0
         lost = site.live.lost + site.standing.dropped_alone + site.standing.dropped / site.layout.rounds_per_period
         if offer.returns:  # of the steps during its upload, it keeps those that no other site has taken

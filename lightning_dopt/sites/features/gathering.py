@@ -36,11 +36,11 @@ def continues(head: Record, own: LoopReport | None, started_at: float) -> bool:
     return has_started_since and (calendar.ended != AT_LIMIT or own.limits != calendar.script.limits)
 
 
-def epochs_of_copy(record: Record, own: LoopReport | None) -> float:
-    """Return the epochs that were over when a machine saved its own copy of a run, which it now hosts."""
+def epochs_at(record: Record, own: LoopReport | None) -> float:
+    """Return the epochs that were over with a record of a run, or of a machine's own copy."""
     if record.calendar is not None:
         return record.calendar.forecast.epochs_at(record.step)
-    # In runs of earlier releases an epoch has the steps of one machine.
+    # Without a calendar, an epoch has the steps of one machine.
     return 0.0 if own is None else record.step * max(own.rate, own.least_rate)
 
 
@@ -62,7 +62,7 @@ async def open_calendar(member: Member, own: LoopReport | None, head: Record, ep
 
 async def announce_length(entry: RunEntry, own: LoopReport | None) -> None:
     """Tell the machines that start together how long this one's data are; some need that before they can join."""
-    if entry.rules.agrees_on_lengths and entry.copy is None and await _machines(entry) > 1:
+    if entry.copy is None and await _machines(entry) > 1:
         await _announce(entry, at(EPOCHS, 0), own)
 
 
@@ -71,7 +71,7 @@ async def first_epoch(entry: RunEntry, own: LoopReport, waits: bool) -> Calendar
 
     It is decided once, so that a machine gets the same length in each of its starts.
     """
-    if not entry.rules.agrees_on_lengths or entry.copy is not None or (machines := await _machines(entry)) < 2:
+    if entry.copy is not None or (machines := await _machines(entry)) < 2:
         return None
     return await _agreed_epoch(entry, own, 0, 0, machines if waits else 1, math.inf)
 

@@ -248,7 +248,7 @@ class Untrained(SiteFeature):
         self._behind = behind
         self._looked_at = step = self.site.head.step
         changed = await self.tensors.changed(without=self._trained.union(site.rounds.freezing.waiting))
-        blob = await states.blob_of(site.client, changed, self.epoch if site.member.rules.dates_states else None)
+        blob = await states.blob_of(site.client, changed, self.epoch if site.member.rules.has_launcher else None)
         self._rest(began)
         # An empty state replaces one with weights that are trained again.
         if (changed or self._stored_hash) and blob.digest != self._stored_hash:

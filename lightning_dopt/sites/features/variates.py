@@ -132,8 +132,7 @@ class SiteVariates(SiteFeature):
         reports = standing.updates < 2 or standing.updates % REPORT_EVERY == 0
         summaries = variates.summaries(fields).cpu() if reports else None
         self._sent[fragment] = SentMessage(fragment, None, summaries)
-        if self.site.member.rules.has_small_means:
-            offer = remainders.asking_for(offer, {each.name for each in fields}, fragments)
+        offer = remainders.asking_for(offer, {each.name for each in fields}, fragments)
         return replace(offer, variates=standing.step, reports=reports)
 
     @override

@@ -7,7 +7,7 @@ import math
 from typing import Any
 
 from lightning_dopt.lightning import rank_zero_warn
-from lightning_dopt.outer import BoundedNesterov, FromOptimizer, GossipMomentum, Outer, ScaledNesterov
+from lightning_dopt.outer import BoundedNesterov, FromOptimizer, GossipMomentum, Outer
 from lightning_dopt.outer.pooled import few_updates_warning
 from lightning_dopt.plan import Plan
 
@@ -67,7 +67,7 @@ def warn_of_few_rounds(plan: Plan, trainer: Any) -> None:
 
 def _momentum(outer: Outer) -> float:
     """Return the momentum that lengthens steps; 0 for Adam and its kin, which take a mean of past changes instead."""
-    if isinstance(outer, BoundedNesterov | ScaledNesterov):  # their momentum ramps up
+    if isinstance(outer, BoundedNesterov):  # its momentum ramps up
         return MODERATE
     if isinstance(outer, GossipMomentum):
         return outer.alpha

@@ -51,8 +51,8 @@ class StoreAccount:
         if self.waited > max(ADVICE_SECONDS, passed / 3) and not self._has_advised:
             self._has_advised = True
             rank_zero_warn(
-                f"{OWNER}: this machine has waited for rounds {self.waited / passed:.0%} of the time; `dopt tune --store s3` "
-                "tells how long rounds should be for its link"
+                f"{OWNER}: this machine has waited for rounds {self.waited / passed:.0%} of the time; make them longer; "
+                "`dopt simulate --store s3` forecasts the wait on its link"
             )
 
     def count_bytes(self, site: Site) -> None:

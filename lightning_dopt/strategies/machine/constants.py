@@ -24,10 +24,10 @@ UNSAVED_BYTES = 1 << 22
 """The most bytes of buffers that are stored although checkpoints leave them out. Large ones are usually masks and caches."""
 
 
-def constants(loop: Loop, tensors: SiteTensors, in_groups: bool) -> tuple[bytes, list[Blob]]:
+def constants(loop: Loop, tensors: SiteTensors) -> tuple[bytes, list[Blob]]:
     """Return the packed constants on rank 0, from a checkpoint as the loop writes it. Collective.
 
-    With ``in_groups``, the module's untrained tensors come in separate blobs, so that a machine can download single ones.
+    The module's untrained tensors come in separate blobs, so that a machine can download single ones.
     """
     module = loop.module
     present = tensors.present()
@@ -54,17 +54,13 @@ def constants(loop: Loop, tensors: SiteTensors, in_groups: bool) -> tuple[bytes,
         untrained = {key: value for key, value in state.items() if key not in aliases}
     source = Pretrained(module)
     rest, references = _gather(untrained, tensors, source)
-    entries: dict[str, Any] = {}
-    groups: list[dict[str, Tensor]] = []
-    if in_groups:
-        others = {id(tensor): name for name, tensor in present.items() if id(tensor) not in names and is_plain(tensor)}
-        entries["untrained"] = saved = _describe(untrained, others)
-        entries["left_out"] = _describe({key: value for key, value in plain.items() if key not in untrained}, others)
-        first = {name: local(rest.pop(key)) for key, (name, _, _) in saved.items() if key in rest}
-        unsaved = set(others.values()).difference(name for name, _, _ in saved.values())
-        first |= tensors.read(_may_be_random({name: present[name] for name in sorted(unsaved)}))
-        groups = _grouped(first)
-        entries["groups"] = [list(group) for group in groups]
+    others = {id(tensor): name for name, tensor in present.items() if id(tensor) not in names and is_plain(tensor)}
+    saved = _describe(untrained, others)
+    left_out = _describe({key: value for key, value in plain.items() if key not in untrained}, others)
+    first = {name: local(rest.pop(key)) for key, (name, _, _) in saved.items() if key in rest}
+    unsaved = set(others.values()).difference(name for name, _, _ in saved.values())
+    first |= tensors.read(_may_be_random({name: present[name] for name in sorted(unsaved)}))
+    groups = _grouped(first)
     if not tensors.leads:
         return b"", []
     stored = {
@@ -73,8 +69,11 @@ def constants(loop: Loop, tensors: SiteTensors, in_groups: bool) -> tuple[bytes,
         "rest": {key: value for key, value in rest.items() if _is_storable(value)},
         "pretrained": references,
         "models": source.models,
+        "untrained": saved,
+        "left_out": left_out,
+        "groups": [list(group) for group in groups],
     }
-    return trees.pack(stored | entries), [Blob.of(trees.chunks(group), rank_zero_warn) for group in groups]
+    return trees.pack(stored), [Blob.of(trees.chunks(group), rank_zero_warn) for group in groups]
 
 
 def _describe(state: Mapping[str, Any], names: Mapping[int, str]) -> dict[str, list[Any]]:

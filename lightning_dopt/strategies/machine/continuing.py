@@ -24,7 +24,7 @@ def describe(loop: Loop, site: Site) -> dict[str, Any]:
 
 
 def compare(site: Site, run: Mapping[str, Any] | None, own: Mapping[str, Any]) -> None:
-    """Name the differences between two results of :func:`describe`. Runs of earlier releases have none.
+    """Name the differences between two results of :func:`describe`. A run may have none.
 
     Raises:
         ValueError: the machine that began the run was launched again with other settings. Under DDP that is a new run.

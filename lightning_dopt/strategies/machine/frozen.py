@@ -30,9 +30,9 @@ class FrozenWeights:
         self._tensors = tensors
         self._moved = set(saved.get("moved", ()))
         present = tensors.present()
-        self._parameters = [name for name in tensors.named_parameters() if name not in tensors.parameters]
+        parameters = [name for name in tensors.named_parameters() if name not in tensors.parameters]
         codes = [name for name, buffer in tensors.named.buffers(tensors.module).items() if _has_codes(buffer)]
-        self._at_start = self._checksums([*self._parameters, *codes])
+        self._at_start = self._checksums([*parameters, *codes])
         self.digests: dict[str, int] = {}
         """The digest of each frozen weight, by name."""
         total = hashlib.sha256()
@@ -50,11 +50,11 @@ class FrozenWeights:
         self.loaded = dict(self.digests)
         """The digests of the values that the module has now, also of those that had changed before a checkpoint."""
         self.hash: str = total.hexdigest()
-        """Hash of all parameters, by which runs of earlier releases know them."""
-        if "digests" in saved:
-            self._resume(saved)
+        """Hash of all parameters, by which a run without digests knows them."""
+        if saved and saved["digests"] is None:
+            self._resume_by_hash(saved)
         elif saved:
-            self._resume_earlier_release(saved)
+            self._resume(saved)
 
     def _resume(self, saved: Mapping[str, Any]) -> None:
         first = saved["digests"]
@@ -64,8 +64,8 @@ class FrozenWeights:
         if first == self.digests:
             self.hash = saved["frozen"]
 
-    def _resume_earlier_release(self, saved: Mapping[str, Any]) -> None:
-        """Keep the saved hash. Such a checkpoint does not say which weights had changed, so a difference only warns."""
+    def _resume_by_hash(self, saved: Mapping[str, Any]) -> None:
+        """Keep the saved hash. A checkpoint without digests does not say which weights had changed, so a difference only warns."""
         if self._tensors.leads and saved["frozen"] != self.hash:
             self.hash = saved["frozen"]
             rank_zero_warn(
@@ -81,14 +81,6 @@ class FrozenWeights:
     def moved(self) -> set[str]:
         """Return the names of the frozen weights that have changed on this rank since the start."""
         return {name for name, now in self._checksums(list(self._at_start)).items() if now != self._at_start[name]}
-
-    def warn_if_moved(self) -> None:
-        """Tell the user if parameters have changed."""
-        if self._tensors.leads and not self.moved().isdisjoint(self._parameters):
-            rank_zero_warn(
-                f"{OWNER}: parameters without a gradient have changed; they stay on this machine, and `dopt export` of the run has "
-                "their first values"
-            )
 
     def state_dict(self) -> dict[str, Any]:
         """Return the digests for a checkpoint of rank 0. Not collective."""

@@ -89,8 +89,6 @@ class SiteLoaders:
         self.training = False
         self.shares_epochs = False
         """Whether the loop's epochs are those of the run's calendar."""
-        self.divides_any_order = False
-        """Whether these epochs divide the samplers of the script too, as they do from format 4 on."""
         self.seed_of_rank = 0
         """Differs between ranks that have different random numbers, which their samplers may rely on."""
         self.epoch: Callable[[], int] = int
@@ -141,7 +139,7 @@ class SiteLoaders:
     def _with_order(self, loader: Any, data: TrainingData) -> Any:
         sampler = sampler_of(loader)
         batch_size = getattr(loader.batch_sampler, "batch_size", None) or 1
-        if self.shares_epochs and self.divides_any_order and not _is_known(sampler):
+        if self.shares_epochs and not _is_known(sampler):
             return self._with_shared_order(loader, sampler, data)
         is_nested = sampler is loader.batch_sampler
         if is_nested:
@@ -308,8 +306,8 @@ class SiteLoaders:
         """Refuse ``shares`` for a loader that stays as it is, or warn that sites may read the same batches."""
         if self.shares is not None:
             raise self._cannot_share("a stream, or a loader without Lightning's DistributedSampler")
-        is_checked = self.shares_epochs and self.divides_any_order  # such a run compares the batches themselves
-        if self.number and not draws and not is_checked:
+        # A run with shared epochs compares the batches themselves.
+        if self.number and not draws and not self.shares_epochs:
             rank_zero_warn(
                 f"{OWNER} cannot shuffle this training loader: machines with the same data read the same batches, unless you "
                 "choose them by trainer.strategy.site_number"

@@ -53,19 +53,15 @@ def describe(
         module: The module.
         optimizers: Its optimizers.
         datamodule: Its data module, if any.
-        key: The run's key. With it the description has all hyperparameters but paths, and only hashes of their texts, any of
-            which may be a secret. Runs of earlier releases have none, and leave out the names that seem to differ anyway.
+        key: The run's key. The description has all hyperparameters but paths, and only hashes of their texts, any of which
+            may be a secret.
     """
-    description = {
+    return {
         **of_module(module),
+        "hyperparameters": hidden(hyperparameters(module), key),
         "optimizer": _of_optimizers(optimizers),
-        "data": _shared_hyperparameters(datamodule),
+        "data": hidden(hyperparameters(datamodule), key),
     }
-    if not key:
-        return description
-    description["hyperparameters"] = hidden(hyperparameters(module), key)
-    description["data"] = hidden(hyperparameters(datamodule), key)
-    return description
 
 
 def hidden(values: Mapping[str, Any], key: str) -> dict[str, str]:

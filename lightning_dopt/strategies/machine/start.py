@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, TypedDict
@@ -12,6 +11,7 @@ from torch.optim import Optimizer
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.processes import launcher
+from lightning_dopt.sites import stored
 from lightning_dopt.sites.live import SiteWeights
 from lightning_dopt.sites.site import Site
 from lightning_dopt.sites.start import Resumed
@@ -22,7 +22,7 @@ from lightning_dopt.strategies.machine.frozen import FrozenWeights
 from lightning_dopt.strategies.machine.loaders import SiteLoaders
 from lightning_dopt.strategies.machine.pretrained import Pretrained
 from lightning_dopt.strategies.machine.tensors import SiteTensors
-from lightning_dopt_command.store import log, series, stopping
+from lightning_dopt_command.store import series, stopping
 
 
 class JoinedRun(TypedDict):
@@ -32,8 +32,6 @@ class JoinedRun(TypedDict):
     """The token of the run's first site, which identifies the run."""
     began: int
     """The step at which this site has joined; 0 if that is the run's first."""
-    is_old: bool
-    """Whether the run is of a release that did not save a site's number in its checkpoints."""
     stores_constants: bool
     """Whether this site has to store what an export needs besides the anchors."""
 
@@ -117,18 +115,15 @@ class SiteStart:
         return JoinedRun(
             creator=model["creator"],
             began=0 if site.step == model["start"] else site.step,
-            is_old="facts" not in model,
             stores_constants=site.created or died_early,
         )
 
     async def _compare_scripts(self, site: Site) -> bool:
         """Compare this script with the run's before taking part in any round. Return ``False`` if the run has none yet."""
-        if not site.entry.rules.compares_scripts:
-            return True
         own = self._description["script"] = continuing.describe(self._loop, site)
-        model = await site.entry.source.read_whole(log.MODEL)
+        model = await stored.description(site.entry)
         if model is not None:
-            continuing.compare(site, json.loads(model).get("script"), own)
+            continuing.compare(site, model.get("script"), own)
         return model is not None
 
     def seed(self, run: JoinedRun, loaders: SiteLoaders, reseed: Callable[[int, int], None]) -> None:
@@ -139,8 +134,7 @@ class SiteStart:
         loaders.run = run["creator"]
         if self._saved:
             loaders.begin_at(self._saved["began"])
-            assumed_owner = loaders.number if run["is_old"] else 0
-            needs_seed = self._saved.get("number", assumed_owner) != loaders.number
+            needs_seed = self._saved["number"] != loaders.number
         else:
             loaders.begin_at(run["began"])
             needs_seed = loaders.number != 0 or run["began"] != 0

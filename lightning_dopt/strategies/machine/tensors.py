@@ -181,11 +181,11 @@ class SiteTensors:
                 return name
         return None
 
-    def check(self, may_freeze: bool) -> None:
+    def check(self) -> None:
         """Refuse a module with other tensors than when it joined.
 
         Raises:
-            ValueError: a tensor is new or resized, or other parameters are trained in a run that cannot follow.
+            ValueError: a tensor is new or resized.
         """
         resized = self.resized()
         if resized is not None:
@@ -193,14 +193,6 @@ class SiteTensors:
                 f"{OWNER}: {resized!r} was added, removed or resized during training, but all machines of a run share one "
                 "set of tensors; create it before training and freeze it until it is needed, or use one fit for each phase"
             )
-        if may_freeze:
-            return
-        for name, parameter in self.named_parameters().items():
-            if parameter.requires_grad != (name in self.parameters):
-                raise RefusalError(
-                    f"{OWNER}: {name!r} was frozen or unfrozen during training, which a run that an earlier release has "
-                    "started cannot follow; start a new run from a checkpoint"
-                )
 
     def read(self, names: Collection[str], in_place: bool = False) -> dict[str, Tensor]:
         """Return whole tensors in the CPU memory of rank 0, which may be views of the live ones; nothing on other ranks.

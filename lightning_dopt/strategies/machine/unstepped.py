@@ -25,9 +25,9 @@ T = TypeVar("T")
 
 
 def _followed(rounds: SiteRounds, named: TensorNames) -> Mapping[str, Tensor]:
-    """Return the parameters that may be left out. Early runs cannot take one back, and shards do not see their gradients."""
+    """Return the parameters that may be left out. Shards do not see their gradients."""
     parameters = named.parameters(rounds.loop.module)
-    if not rounds.rules.shares_whole_model or any(map(is_sharded, parameters.values())):
+    if any(map(is_sharded, parameters.values())):
         return {}
     return {name: parameter for name, parameter in parameters.items() if is_plain(parameter)}
 

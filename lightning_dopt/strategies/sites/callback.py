@@ -41,7 +41,7 @@ class RoundsCallback(Callback):
             self._has_started = True
             if (sharing := self.rounds.feature(MetricSharing)) is not None:
                 self._metrics = SharedMetrics(trainer, sharing)
-            elif self.rounds.rules.has_calendar and not self.rounds.rules.shares_metrics:
+            elif self.rounds.rules.has_launcher:
                 rank_zero_info("With closer=..., metrics and the best checkpoint cover this machine only")
         return self._metrics
 

@@ -79,8 +79,7 @@ class HostedLoop(TrainerLoop):
         """Let ``estimated_stepping_batches`` follow the run. ``saved`` returns what :meth:`state_dict` has, once it is loaded."""
         self._rounds = rounds
         self._saved = saved
-        if rounds.rules.checks_itself:
-            rounds.samples.attach(self.trainer, self._patches)
+        rounds.samples.attach(self.trainer, self._patches)
         kind = type(self.trainer)
         self._own_estimate = kind.estimated_stepping_batches.fget
 
@@ -303,7 +302,7 @@ class HostedLoop(TrainerLoop):
     def _agree_on_epoch(self) -> None:
         """Load the data of the epoch that begins, and give it the steps in which the machines read them."""
         rounds = self._rounds
-        if not rounds.rules.agrees_on_lengths or rounds.has_last_model:
+        if rounds.has_last_model:
             return
         with self._drawing_alike(0):
             self.trainer.fit_loop.setup_data()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import tempfile
 from collections.abc import Callable, Coroutine, Mapping
@@ -39,6 +38,7 @@ from lightning_dopt.lightning import (
 )
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.processes import launcher
+from lightning_dopt.sites import stored
 from lightning_dopt.sites.layout import check_plan
 from lightning_dopt.sites.options import OWNER, Averaging, SiteOptions
 from lightning_dopt.strategies.base import BaseStrategy
@@ -56,7 +56,7 @@ from lightning_dopt.strategies.sites.epochs import HostedLoop
 from lightning_dopt.strategies.sites.metrics.notices import say_own_data_only
 from lightning_dopt.strategies.sites.restart import SiteRestart
 from lightning_dopt_command.store import series
-from lightning_dopt_command.store.log import MODEL, SECRET
+from lightning_dopt_command.store.log import SECRET
 
 T = TypeVar("T")
 
@@ -174,8 +174,6 @@ class AtSite(BaseStrategy):
         self.store_options = dict(store_options or {})
         self.site_number: int | None = None
         """The number that the run has given this site's name, from the hooks ``prepare_data`` and ``setup`` on."""
-        self.began_earlier = False
-        """Whether the run began with the ``slow_link`` of 0.1.0, which it keeps."""
         self._rounds: SiteRounds | None = None
         self._callback: RoundsCallback | None = None
         self._undo_watch: Callable[[], None] | None = None
@@ -230,12 +228,12 @@ class AtSite(BaseStrategy):
             rank_zero_info(f"fast_dev_run uses a temporary folder instead of {self.url}")
         url, options = begin_fit(url, options, self._script_process)
         _, self._resume.run_number = series.split(url)
-        self.began_earlier = rounds.enter(url, options, self.store_options)
+        rounds.enter(url, options, self.store_options)
         self.site_number = rounds.loaders.number
         self.run_shapes = self._run(partial(self._of_stored_model, "shapes"))
-        rounds.loaders.shares_epochs = rounds.rules.has_calendar
+        rounds.loaders.shares_epochs = rounds.rules.has_launcher
         self._undo_watch = rounds.loaders.watch(trainer)
-        if rounds.rules.has_calendar:
+        if rounds.rules.has_launcher:
             loop.enter(rounds, lambda: self._resume.loop or {})
         if options.folder is not None:
             self._restart = SiteRestart(options.folder / "restart", trainer, rounds)
@@ -257,12 +255,8 @@ class AtSite(BaseStrategy):
     async def _of_stored_model(self, entry: str) -> Any:
         """Return an entry of the description of the run's model; ``None`` if the run has no model yet."""
         assert self._rounds is not None
-        model = await self._rounds.entry.source.read_whole(MODEL)
-        if model is None:
-            return None
-        description = json.loads(model)
-        description.setdefault("facts", {})  # the first releases stored none
-        return description[entry]
+        model = await stored.description(self._rounds.entry)
+        return None if model is None else model[entry]
 
     @override
     def setup(self, trainer: Any) -> None:
@@ -270,7 +264,7 @@ class AtSite(BaseStrategy):
         super().setup(trainer)
         if self._callback is not None:
             trainer.callbacks.insert(0, self._callback)
-            if self._callback.rounds.rules.has_calendar:
+            if self._callback.rounds.rules.has_launcher:
                 self._callback.loop.note_schedulers()
         if self._restart is None:
             return
@@ -318,10 +312,10 @@ class AtSite(BaseStrategy):
             return
         saved, self._resume.loaded = self._resume.loaded, None
         assert self._callback is not None
-        if self._rounds.rules.has_calendar:
+        if self._rounds.rules.has_launcher:
             self._callback.loop.start()
         self._rounds.join(saved, self._resume.reseed, self.ledger)
-        if self._rounds.rules.has_calendar:
+        if self._rounds.rules.has_launcher:
             self._callback.loop.joined()
         if self._restart is not None:
             self._restart.best.restore(self._trainer, self._rounds.loaders.run)

@@ -9,7 +9,6 @@ import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.sites import closing, data_sets
 from lightning_dopt_command.hosted.options import parse_join
-from lightning_dopt_command.store import log
 from lightning_dopt_command.store.log import Offer
 from tests.support.virtual_host import have_one_model, hosted_run, small, train_at_host
 from tests.support.virtual_sites import start
@@ -46,13 +45,6 @@ def test_own_data_keep_their_weight_at_any_speed_and_batch_size(slower, plan):
     assert run.busy[1] / slower >= 0.8 * run.busy[0] / data_sets.LEAD
     assert any("the run waits for machine 1" in line for line in run.said) == (slower > data_sets.LEAD)
     assert any("50% for 0, 50% for 1" in line for line in run.said)
-
-
-@pytest.mark.slow
-def test_a_run_of_format_3_keeps_weighing_by_samples(monkeypatch):
-    monkeypatch.setattr(log, "FORMAT", 3)
-    found, _ = minimum([0.5, 0.5], "ab", samples=[12, 4])
-    assert found == pytest.approx(0.25, abs=0.05)
 
 
 @pytest.mark.slow

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 
 import pytest
@@ -11,11 +10,10 @@ import torch
 
 from lightning_dopt import plans
 from lightning_dopt.sites import traffic
-from lightning_dopt_command.store import log, verdicts
+from lightning_dopt_command.store import verdicts
 from lightning_dopt_command.store.client import Client
 from tests.support.crowd import BUCKET, Crowd
 from tests.support.scaled_runs import HOME, MINUTE, RENTED
-from tests.support.virtual_sites import content
 from tests.support.virtual_store import VirtualStore, run_virtually
 
 pytestmark = pytest.mark.slow
@@ -116,16 +114,6 @@ def test_the_machine_that_averages_screens_the_changes():
     assert any(record.get("means") and len(counted(record)) == 7 for record in crowd.run.records[12:])
     assert all(values.abs().max() < 10 for values in crowd.run.sites["host"].anchors().values())
     assert crowd.has_one_model
-
-
-def test_a_run_of_format_3_keeps_means_of_eight_bits(monkeypatch):
-    monkeypatch.setattr(log, "FORMAT", 3)
-    crowd = Crowd([HOME] * 5, HOST_AT_HOME, averaging="pieces").play(records=6)
-    model = json.loads(content(crowd.network.disk.objects, log.MODEL))
-    assert all(mean_bytes >= numel for numel, _, mean_bytes in model["pieces"])
-    assert not any("averagers" in record for record in crowd.run.records)
-    assert crowd.has_one_model
-    assert not crowd.ended
 
 
 def test_a_bucket_carries_64_machines_with_the_traffic_of_few():

@@ -80,7 +80,7 @@ class Roster:
                 continue
             content = await self.client.read(f"{MACHINES}/{name}")
             if content is not None:
-                given = json.loads(content)  # other releases have further fields
+                given = json.loads(content)
                 self.profiles[number] = Profile(given["name"], given["data"])
                 self.others.add(number)
                 self._read.add(name)

@@ -67,11 +67,9 @@ class Report:
 
     @classmethod
     def parse(cls, content: bytes) -> Report | None:
-        """Read what another machine has written; ``None`` if that is no report. Fields of later releases are left out."""
+        """Read what another machine has written; ``None`` if that is no report."""
         try:
             given = json.loads(content)
-            if "dropped" not in given:  # 0.4.0 has hashed samples in another way
-                given |= {"dropped": 0, "first_samples": "", "training": [], "validation": []}
             return cls(
                 dropped=int(given["dropped"]),
                 name=_printable(given["name"]),

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Variates(Feature):
-    """The control variates of a rank. It does nothing if the plan, the model or the run's format rules them out."""
+    """The control variates of a rank. It does nothing if the plan or the model rules them out."""
 
     at_site: SiteVariates | None
 

@@ -13,7 +13,6 @@ from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.machine.features.base import Feature
 from lightning_dopt.strategies.machine.features.unfrozen import UnfrozenWeights
 from lightning_dopt.strategies.machine.features.untrained import ModuleUntrained
-from lightning_dopt.strategies.machine.names import TensorNames
 from lightning_dopt.strategies.machine.tensors import SiteTensors
 from lightning_dopt.strategies.machine.unstepped import without_anchor
 
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
 def site_tensors(rounds: SiteRounds, saved: Mapping[str, Any]) -> SiteTensors:
     """Return the tensors of a loop. After a resume, weights are frozen and unfrozen as training had left them."""
     loop = rounds.loop
-    named = TensorNames(rounds.rules.has_plain_names)
+    named = rounds.named
     # A checkpoint has no `requires_grad`, and the hook that has changed it does not run again.
     flags = saved.get("toggled", {})
     parameters = named.parameters(loop.module)
