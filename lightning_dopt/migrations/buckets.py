@@ -74,7 +74,7 @@ async def upgrade(entry: RunEntry, manifest: Data, plan: Plan) -> Data:
     present = {"key": "", **manifest, "first_format": manifest["format"]}
     del present["format"]
     with_outers = _with_present_outers(manifest, plan)
-    is_same_call = difference(_with_rounds_of(with_outers, plan), plan, "") is None
+    is_same_call = difference(_with_rounds_of(with_outers, plan, manifest["format"]), plan, "") is None
     if not is_same_call or (manifest["shares"], manifest["closer"]) != (options.shares, options.closer):
         return present
     present |= {"plan": identity(plan), "plan_text": repr(plan)}
@@ -110,8 +110,13 @@ def _replace_outer(saved: Data, sync: Sync, version: int) -> None:
         saved["apply"]["arguments"]["merge"] = identity(sync.apply.merge)
 
 
-def _with_rounds_of(stored: Any, plan: Plan) -> Any:
-    """Releases differ in the calls with rounds that fit the link. The layout in ``model.json`` decides that for a stored run."""
+def _with_rounds_of(stored: Any, plan: Plan, version: int) -> Any:
+    """Return a stored plan with the ``fit_link`` of today's call. The run's rounds follow the layout in ``model.json``.
+
+    No rounds fitted the link in format 1. Later those of ``slow_link(8)`` did, while 8 was the default.
+    """
+    if version > 1 and not stored["arguments"].get("fit_link"):
+        return stored
     return stored | {"arguments": stored["arguments"] | {"fit_link": plan.fit_link}}
 
 

@@ -15,8 +15,11 @@ import torch
 
 from lightning_dopt import plans
 from lightning_dopt._utils.identity import identity
-from lightning_dopt.sites import snapshots, trees
+from lightning_dopt.outer import Nesterov
+from lightning_dopt.sites import joining, snapshots, trees
 from lightning_dopt.sites.model import read_model
+from lightning_dopt.sites.options import SiteOptions
+from lightning_dopt.sites.stored import description_to_compare
 from lightning_dopt_command.overview.commands import command
 from lightning_dopt_command.store import log
 from lightning_dopt_command.store.client import Client
@@ -81,11 +84,12 @@ class Resumed(Regressor):
             assert trainer.lr_scheduler_configs[0].scheduler.state_dict() == saved["lr_schedulers"][0]
 
 
-@pytest.mark.parametrize(("name", "sync_every"), [("format1", None), ("0.8.0_scaled_nesterov", 8)])
-def test_a_run_with_another_outer_step_continues_with_that_of_today(name, sync_every, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("name", "plan"), [("format1", plans.slow_link()), ("0.8.0_scaled_nesterov", plans.slow_link(8))]
+)
+def test_a_run_with_another_outer_step_continues_with_that_of_today(name, plan, tmp_path, monkeypatch):
     zipfile.ZipFile(scripts.archive(name)).extractall(tmp_path)
     monkeypatch.setenv("DOPT_SECRET", sites.SECRET)
-    plan = plans.slow_link(sync_every)
     first, second = tensors(sites.fit(tmp_path, resume=True, make=Resumed, plan=plan))
     torch.testing.assert_close(first, second, rtol=0, atol=0)
     exported = read_model(str(tmp_path / "run"))["state_dict"]
@@ -100,6 +104,13 @@ def test_a_run_with_another_outer_step_continues_with_that_of_today(name, sync_e
     for _ in range(2):
         outer.begin_step(expected, 2)
     assert outer_options(tmp_path / "run") == expected.state_dict()["param_groups"][0] | {"params": mock.ANY}
+
+
+def test_a_run_with_one_hash_of_its_frozen_weights_refuses_other_ones():
+    stored, own = {"frozen": "one"}, {"frozen": "other", "digests": {"base": 1}, "untrained": {"base": 1}}
+    with pytest.raises(ValueError, match="the run has different frozen weights"):
+        description_to_compare("url", stored, own)
+    assert description_to_compare("url", {"frozen": "other"}, own) == own
 
 
 def test_an_export_replays_the_rounds_of_both_outer_steps(tmp_path, monkeypatch):
@@ -134,9 +145,7 @@ def test_fine_tunes_of_an_earlier_rule_continue_by_that_of_today(name, tmp_path)
     first, second = tensors(sites.fit(tmp_path / name, resume=True, **fine_tunes.SITES[name]))
     torch.testing.assert_close(first, second, rtol=0, atol=0)
     distance = max((first[key] - by_earlier_rule[key]).abs().max() for key in first)
-    print("DISTANCE", distance)
-    assert (distance > 1e-4) == (name == "adapters")  # the layout of the other run fixes its unrotated signs
-    assert distance < 0.1
+    assert 1e-4 < distance < 0.1
 
 
 def test_its_export_is_the_model_of_its_newest_round(tmp_path, monkeypatch):
@@ -154,7 +163,7 @@ def test_a_hosted_run_of_format_2_is_exported_and_continued(tmp_path):
     assert model["step"] == expected["step"]
     torch.testing.assert_close([model["state_dict"]], tensors([expected["weights"]]))
 
-    run = Run(plans.slow_link(), expected["step"] + 20, tensors=small)
+    run = Run(plans.slow_link(), expected["step"] + 20, tensors=small, starts=100)  # the stored starts have low tokens
     for file in filter(Path.is_file, (tmp_path / "run").rglob("*")):
         run.bucket.write(file.relative_to(tmp_path / "run").as_posix(), file.read_bytes())
     site = run_virtually(run.site(0))
@@ -162,6 +171,15 @@ def test_a_hosted_run_of_format_2_is_exported_and_continued(tmp_path):
     assert site.head.reached == run.steps
     # Releases before format 8 pass the stored keys to the constructor of their records.
     assert run.records[-1]["update_lightning_dopt"] == log.FORMAT
+
+
+def test_another_plan_is_refused_and_leaves_an_earlier_run_as_it_was(tmp_path):
+    zipfile.ZipFile(hosted.FILE).extractall(tmp_path)
+    before = (tmp_path / "run" / log.RUN).read_bytes()
+    plan = plans.slow_link(outer=Nesterov(0.5, 0.5))
+    with pytest.raises(ValueError, match="the plan differs from the run's"):
+        asyncio.run(joining.enter(FolderStore(tmp_path / "run"), SiteOptions("a"), plan, print))
+    assert (tmp_path / "run" / log.RUN).read_bytes() == before
 
 
 def test_a_machine_is_refused_if_one_of_an_earlier_release_closes_its_rounds(monkeypatch):
@@ -201,9 +219,9 @@ def test_a_hosted_script_is_exported_and_resumes_from_its_machines_checkpoints(n
         assert "Restored all states" in outcome.said
         assert outcome.batches[0].step >= expected["step"]
         assert outcome.result[1] == scripts.EPOCHS
-        assert ("is of an earlier release" in host.said) == (not name.startswith(f"format{log.FORMAT}"))
         assert "script has changed" not in outcome.said
     torch.testing.assert_close(host.result[0], other.result[0], rtol=0, atol=0)
+    assert ("is of an earlier release" in host.said + other.said) == (not name.startswith(f"format{log.FORMAT}"))
     manifest, records = stored_run(tmp_path / "objects")
     assert manifest["format"] == log.FORMAT
     assert records[-1].ends_run
@@ -218,7 +236,9 @@ def test_the_epochs_of_an_earlier_run_divide_an_ordered_loader_from_now_on(tmp_p
         assert "Restored all states" in outcome.said
         assert "read the same batches" not in outcome.said
         assert outcome.result[1] == scripts.EPOCHS
-    print("BATCHES", [o.batches for o in outcomes], [o.said for o in outcomes])
+        assert "machines with the same data" in outcome.said
+        # Undivided, the run would have 120 steps.
+        assert outcome.batches[-1].step < 80
 
 
 def test_a_new_machine_takes_the_low_rank_layers_of_an_earlier_run(tmp_path):
@@ -232,7 +252,7 @@ def test_a_new_machine_takes_the_low_rank_layers_of_an_earlier_run(tmp_path):
     torch.testing.assert_close(host.result[0], new.result[0], rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("name", ["format3", "format4", "format5", "format6", "0.7.0", "format7"])
+@pytest.mark.parametrize("name", ["format3", "format4", "format5", "format6", "0.7.0", "format7", "format8"])
 def test_stopped_fixed_ranks_continue_to_the_weights_of_their_release(name, machines, tmp_path):
     zipfile.ZipFile(scripts.archive(f"{name}_fixed_ranks")).extractall(tmp_path)
     assert len((tmp_path / "b" / "steps").read_text().splitlines()) < scripts.JOB["steps"]
