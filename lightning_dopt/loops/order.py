@@ -74,7 +74,7 @@ def for_transformers(loader: Any, loaders: SiteLoaders) -> None:
     owner = _owner_of_sampler(base)
     sampler: Any = getattr(owner, "sampler", None)
     shuffles = hasattr(sampler, "initial_seed")  # accelerate's SeedableRandomSampler
-    is_plain = is_indexed(base) and (type(owner) is BatchSampler or not loaders.divides_any_order)
+    is_plain = is_indexed(base) and type(owner) is BatchSampler
     data = TrainingData(None)
     loaders.data = [data]
     if is_plain and shuffles and (sampler.replacement or len(sampler) != len(sampler.data_source)):
@@ -88,7 +88,7 @@ def for_transformers(loader: Any, loaders: SiteLoaders) -> None:
         data.keys_per_batch = getattr(owner, "batch_size", None) or 1
     elif is_indexed(base) and owner is not base and sized_len(owner) is not None:
         data.name = loaders.names.of_sampler(base, owner, is_batch_sampler=True)
-        if loaders.shares_epochs and loaders.divides_any_order:
+        if loaders.shares_epochs:
             vars(_holder_of(owner, base))["batch_sampler"] = loaders.shared_order(owner, data)
     else:
         data.name = loaders.names.of_loader(base)

@@ -145,7 +145,7 @@ async def _replace_manifest(entry: RunEntry, manifest: Data) -> None:
 
 def description(model: Data, version: int) -> Data:
     """Return the description of a model with its facts, and with a script that today's can be compared with."""
-    model = {"facts": {}} | model
+    model = model | {"facts": model.get("facts", {})}
     if version < 4 and "script" in model:
         settings = model["script"]["settings"]
         # Texts are hashed today. Their stored form is cut short, so it gives no hash.

@@ -1,6 +1,6 @@
 """The rounds and the speed that a run of ``slow_link`` gets on given lines, in closed form.
 
-Machines use it to judge their own run, and ``dopt simulate`` and ``dopt tune`` to forecast one.
+Machines use it to judge their own run, and ``dopt simulate`` to forecast one.
 """
 
 from __future__ import annotations

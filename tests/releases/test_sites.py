@@ -204,8 +204,8 @@ def test_a_machine_is_refused_if_one_of_an_earlier_release_closes_its_rounds(mon
         ("0.7.0", scripts.Regression),
         ("format7", scripts.Regression),
         ("format7_target", scripts.WithTarget),
-        # 8 ("format8", scripts.Regression),
-        # 8 ("format8_target", scripts.WithTarget),
+        ("format8", scripts.Regression),
+        ("format8_target", scripts.WithTarget),
     ],
 )
 def test_a_hosted_script_is_exported_and_resumes_from_its_machines_checkpoints(name, make, tmp_path):

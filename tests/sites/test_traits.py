@@ -7,7 +7,7 @@ import lightning_dopt as dopt
 from lightning_dopt.sites.model import read_model
 from lightning_dopt.sync.ladder import codec_of, rotating_codec
 from tests.support.hosted_scripts import ddp, hosted
-from tests.support.trainer_tools import Regressor, regression
+from tests.support.trainer_tools import Regressor, adam, regression
 
 pytestmark = pytest.mark.slow
 
@@ -63,7 +63,6 @@ def test_signs_spare_a_parameter_while_it_has_no_learning_rate(tmp_path, monkeyp
     ],
 )
 def test_one_bit_rotates_weights_of_16_bits(tmp_path, run, precision, codec):
-
     class Checked(Regressor):
         def on_train_batch_end(self, *_):
             strategy = self.trainer.strategy
@@ -71,7 +70,7 @@ def test_one_bit_rotates_weights_of_16_bits(tmp_path, run, precision, codec):
             assert [part.sync.codec for part in parts] == [codec, codec]
 
     def script(machine):
-        return fit(machine, Checked(), precision=precision)
+        return fit(machine, Checked(optimizer=adam), precision=precision)
 
     outcomes = run(script, tmp_path)
     if run is hosted:

@@ -63,7 +63,7 @@ KEEPALIVE = 1.0
 GOODBYE = "goodbye"
 """The last message of a client that has finished."""
 GOODBYE_HEARD = '["goodbye"]'
-"""The host's answer. Earlier releases take it for a list of requests, and ignore it."""
+"""The host's answer."""
 BBR = "bbr"
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,79}")
