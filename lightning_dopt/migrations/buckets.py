@@ -20,6 +20,7 @@ from __future__ import annotations
 import json
 import math
 import os
+from abc import ABC
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
@@ -48,8 +49,11 @@ _FIRST_OUTER = SGD(0.7, 0.5, nesterov=True)
 _RAMP = 16
 
 
-class ScaledNesterov(Nesterov):
-    """The part of a removed outer optimizer that replays its stored rounds. Stored plans name it by its class."""
+class ScaledNesterov(Nesterov, ABC):
+    """The part of a removed outer optimizer that replays its stored rounds. Stored plans name it by its class.
+
+    The base ``ABC`` keeps it out of the components that users can choose by name.
+    """
 
     def __init__(self, lr: float = 0.7, momentum: float = 0.7) -> None:
         super().__init__(lr, momentum)
