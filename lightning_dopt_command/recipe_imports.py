@@ -1,7 +1,6 @@
 """``recipes.X`` as another name of ``lightning_dopt.recipes.X``, unless the user has a ``recipes.X`` of their own.
 
 Configurations and checkpoints hold the short name. Both names give the same module, so that no class exists twice.
-The same holds for the names without ``papers.`` and ``_common.``, which the modules in those folders had in earlier releases.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ def install() -> None:
 
 def import_short_name(package: str) -> None:
     """Import a package of recipes under its short name too: Lightning loads a checkpoint only if its class path is imported."""
-    name, finder = package.removeprefix("lightning_dopt.").replace(".papers.", "."), _ShortNames()
+    name, finder = package.removeprefix("lightning_dopt."), _ShortNames()
     if name != package and finder.find_spec("recipes", None) is not None:  # never the user's own code
         with suppress(ModuleNotFoundError):  # the user's `recipes` is imported, and no package
             import_module(name)
@@ -39,20 +38,15 @@ def import_short_name(package: str) -> None:
 
 class _ShortNames(MetaPathFinder):
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        top, *parts = name.removeprefix("lightning_dopt.").split(".")
+        top, *parts = name.split(".")
         if top != "recipes":
             return None
-        parts = next((place for place in _places(parts) if _file(place).exists()), parts)
-        file, present = _file(parts), ".".join(["lightning_dopt.recipes", *parts])
+        file = file_of(parts)
         if not file.exists() or _is_other_code(PathFinder.find_spec(name, path), file):
-            return None
-        if name == present:
-            if name.startswith("lightning_dopt.recipes.papers."):
-                return spec_from_file_location(name, file, loader=_Paper(name, str(file)))
             return None
         if name == "recipes" and any(_is_other_code(spec, file) for spec in self._others(name)):
             return None
-        loader = _SameModule(present, str(file))
+        loader = _SameModule(f"lightning_dopt.{name}", str(file))
         folders = None
         if file.stem == "__init__":
             folders = [str(file.parent)]
@@ -74,11 +68,8 @@ def _is_other_code(spec: ModuleSpec | None, file: Path) -> bool:
     return any(any(Path(folder).rglob("*.py")) for folder in spec.submodule_search_locations or ())
 
 
-def _places(parts: list[str]) -> list[list[str]]:
-    return [parts, ["papers", *parts], ["_common", *parts]]
-
-
-def _file(parts: Sequence[str]) -> Path:
+def file_of(parts: Sequence[str]) -> Path:
+    """Return the file that a module or a package of recipes would have."""
     path = FOLDER.joinpath(*parts)
     if (path / "__init__.py").exists():
         return path / "__init__.py"
@@ -98,11 +89,3 @@ class _SameModule(SourceFileLoader):
 
     def get_code(self, name: str) -> CodeType:
         return code_that_runs(self.name)
-
-
-class _Paper(SourceFileLoader):
-    """Also imports the earlier name, which checkpoints hold: Lightning loads one only if its class path is imported."""
-
-    def exec_module(self, module: ModuleType) -> None:
-        super().exec_module(module)
-        import_module(self.name.replace(".papers.", "."))

@@ -167,6 +167,10 @@ class RankFiles(ParallelStrategy):
         assert self.lightning_module is not None
         self._undo_end = _private.before_train_end(self.lightning_module.trainer, self.finish_training)
 
+    def restart_epoch(self) -> None:
+        """Let the epoch of the loaded checkpoint begin again. Call it before the strategy's ``on_train_start``."""
+        self._checkpoints.resume.restart_epoch()
+
     def finish_training(self) -> None:
         """Leave the final model in the module, before any ``on_train_end``. Collective."""
 

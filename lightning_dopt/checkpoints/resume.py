@@ -105,6 +105,12 @@ class ExactResume:
         self._final = None
         _correct_counters(checkpoint["loops"]["fit_loop"], state)
 
+    def restart_epoch(self) -> None:
+        """Let the epoch of `load_state` begin again, as after the end of the one before. Call it before `on_train_start`."""
+        state = self._pending
+        if state is not None and state["epoch"] is not None and not state["ended"]:
+            self._pending = state | {"epoch": state["epoch"] - 1, "ended": True, "gradients": {}}
+
     def on_train_start(self, trainer: Trainer) -> None:
         """Restore the state of `load_state`, if any.
 
@@ -200,6 +206,12 @@ class ExactResume:
         if same_epoch:
             # Stateful loaders may draw numbers when they begin. The saved state already includes those of this epoch.
             set_rng_state(state["rng"])
+
+
+def restart_epoch(trainer: Trainer) -> None:
+    """Let a resumed epoch begin again under a strategy without :class:`ExactResume`. Call it in ``on_train_start``."""
+    if not trainer.fit_loop.epoch_loop.batch_progress.is_last_batch:
+        _start_at_epoch(trainer, _coming_epoch(trainer))
 
 
 def ordinary(checkpoint: dict[str, Any]) -> dict[str, Any]:

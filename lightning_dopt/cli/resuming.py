@@ -62,7 +62,7 @@ def checks_resume(kind: Any) -> bool:
 def command_options(config: Namespace) -> dict[str, Any]:
     """Return the strategy, and those options of it, of the Trainer and of ``--optimizer`` that are not at their defaults.
 
-    A later release may have other defaults, and a run keeps the ones that it began with.
+    Defaults are left out, so that a run still resumes after one of them has changed.
     """
     strategy = config.trainer.strategy
     options = {"--trainer.strategy": short_name(strategy)}

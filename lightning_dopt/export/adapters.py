@@ -29,7 +29,7 @@ def write_training(about: Mapping[str, Any], folder: Path) -> None:
 
 
 def read_training(folder: Path) -> dict[str, Any]:
-    """Read :data:`TRAINING`. Adapters of other programs and of earlier releases have none."""
+    """Read :data:`TRAINING`. Adapters of other programs have none."""
     if not (folder / TRAINING).is_file():
         return {}
     return dict(json.loads((folder / TRAINING).read_bytes()))

@@ -10,6 +10,7 @@ from typing import Any
 
 import yaml
 
+from lightning_dopt.export import division
 from lightning_dopt.files.terminal import printable
 from lightning_dopt.lowrank.notes import OTHER_DATA
 
@@ -46,6 +47,8 @@ def _text(folder: Path, about: Mapping[str, Any], code: str, step: str) -> str:
         summary += " The folder holds an adapter, which needs the base model."
     if any(each.get("init") == "svd" for each in about.get("low_rank", ())):
         summary += f" Its pretrained layers were shrunk to a low rank. **{OTHER_DATA.capitalize()}.**"
+    if facts.get(division.MARK) is not None:
+        summary += f" **{division.NOTE.capitalize()}.**"
     parts = [_metadata(about, facts), _MARK, f"# {name}", summary, "## Load it", _usage(folder, name, code)]
     if facts.get("metrics"):
         parts += ["## Losses", _metrics(facts["metrics"])]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import tempfile
-import warnings
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -15,9 +14,9 @@ from torch import nn
 from lightning_dopt.checkpoints import addresses, shard_folders
 from lightning_dopt.checkpoints.rank_files import UNFINISHED
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.export import adapters, card, formats
+from lightning_dopt.export import adapters, card, division, formats
 from lightning_dopt.export.mean_model import mean_checkpoint
-from lightning_dopt.export.run_losses import last_losses
+from lightning_dopt.export.run_card import last_losses, stored_facts
 from lightning_dopt.lowrank import in_checkpoints, merged
 from lightning_dopt.lowrank.notes import without_advice
 from lightning_dopt.pretrained import causal_lm
@@ -34,6 +33,7 @@ _OF_A_MODEL = re.compile(
     r"(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)(\.index\.json)?|(adapter_|generation_)?config\.json"
     r"|low_rank\.(json|safetensors)"
     r"|extra_state\.pt|chat_template\.jinja|tokenizer\.(json|model)|(added_tokens|special_tokens_map|adapter_training)\.json"
+    r"|other_division\.json"
 )
 """Files of an earlier model, which loaders would mix with those of the new one."""
 
@@ -92,10 +92,7 @@ def export_checkpoint(
         saved = _merged(Path(source), base)
     else:
         saved = _read(source, trust, start, store_options, step)
-        if not saved["state_dict"] and saved.get("current_model_state"):
-            # In earlier releases, Lightning's callback averaged a recipe's module before it had a network.
-            warnings.warn(f"{checkpoint} has no averaged weights, so the last trained ones are exported", stacklevel=2)
-            saved["state_dict"] = saved["current_model_state"]
+        division.migrate_checkpoint(saved)
         merged.unmerge_checkpoint(saved)
         about = saved.get(formats.KEY) or {}
         if converted := in_checkpoints.conversions_in(saved, about):
@@ -166,11 +163,9 @@ def _read(
         except (ImportError, OSError):
             raise error from None
     about = {} if model["about"] is None else {formats.KEY: model["about"]}
-    facts = (model["about"] or {}).get("card", {})
-    # The card of a private run has no data, and gets no losses. Nor are the last ones those of an earlier model.
-    if "data" in facts and step is None:
+    if model["about"] is not None:
         source = str(own_copy(path)) if model["away"] else path
-        facts["metrics"] = facts.get("metrics", {}) | last_losses(source, options)
+        _complete_card(model["about"], source, options, is_last=step is None)
     if model["end"] is not None and model["run_step"] < model["end"]:
         about[UNFINISHED] = f"step {model['step']} of {model['end']}"
     if model["run_step"] > model["step"]:
@@ -178,6 +173,17 @@ def _read(
     if model["away"]:
         about[_BEHIND] = f", from this machine's own copy ({model['away']})"
     return {"state_dict": model["state_dict"], "global_step": model["step"], **about}
+
+
+def _complete_card(about: dict[str, Any], url: str, options: Mapping[str, Any] | None, is_last: bool) -> None:
+    """Add to the card what a hosted run has outside the description of its model."""
+    mark = division.of_hosted_model(stored_facts(url, options), about)
+    if mark is not None:
+        about.setdefault("card", {})[division.MARK] = mark
+    facts = about.get("card", {})
+    # The card of a private run has no data, and gets no losses. Nor are the last ones those of an earlier model.
+    if "data" in facts and is_last:
+        facts["metrics"] = facts.get("metrics", {}) | last_losses(url, options)
 
 
 def _refuse_files(folder: Path, names: set[str], overwrite: bool) -> None:

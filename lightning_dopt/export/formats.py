@@ -12,9 +12,9 @@ from torch import Tensor
 
 from lightning_dopt import lowrank
 from lightning_dopt._utils.products import matmul
-from lightning_dopt.checkpoints.format import EXPORT_KEY
+from lightning_dopt.checkpoints.format import EXPORT_KEY, FORMAT
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.export import adapters
+from lightning_dopt.export import adapters, division
 from lightning_dopt.export.causal_lm import ADAPTER, unzip
 from lightning_dopt.lowrank import in_checkpoints, notes
 from lightning_dopt.lowrank.convert import Conversion, convert_as
@@ -53,6 +53,7 @@ def write(state: State, about: Mapping[str, Any] | None, folder: Path) -> str:
     own = {new.removeprefix(prefix): state[old] for old, new in names.items() if new.startswith(prefix)}
     if not own:
         raise RefusalError(f"checkpoint[{KEY!r}] has the prefix {prefix!r}, with which no weight begins")
+    division.write(about, folder)
     try:
         return _WRITERS[kind](own, about, folder)
     except KeyError as error:
@@ -86,7 +87,7 @@ def _transformers(state: State, about: Mapping[str, Any], folder: Path) -> str:
     if converted:
         config.architectures = [about["class"]]
         config.save_pretrained(folder)
-        _add_state_of_module(state, about["prefix"], folder)
+        notes.refuse_from_pretrained(folder)  # so that the error of transformers says how to load it
         return _with_factors(state, converted, folder)
     generation = folder / "generation_config.json"
     settings = generation.read_bytes() if generation.exists() else None
@@ -111,13 +112,6 @@ def _with_factors(state: State, converted: list[Conversion], folder: Path) -> st
     _save(state, folder / notes.WEIGHTS)
     notes.write_conversions(converted, folder)
     return "lightning_dopt.lowrank.load(FOLDER)"
-
-
-def _add_state_of_module(state: State, prefix: str, folder: Path) -> None:
-    """Write the file that programs for earlier releases pass to ``module.load_state_dict``."""
-    _plain({prefix + name: value for name, value in state.items()}, folder)
-    # transformers would load that file and fill the blocks with random weights.
-    notes.refuse_from_pretrained(folder)
 
 
 def _tied(kind: Any, config: Any, state: State, converted: list[Conversion]) -> Any:
@@ -172,7 +166,8 @@ def _timm(state: State, about: Mapping[str, Any], folder: Path) -> str:
         "model_args": arguments,
         "pretrained_cfg": settings,
         # timm refuses other keys in pretrained_cfg.
-        **{key: about[key] for key in ("bits", "lightning_dopt.data_rules") if key in about},
+        **({"bits": about["bits"]} if "bits" in about else {}),
+        division.FORMAT_OF_TIMM: FORMAT,
     }
     (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
     if not in_checkpoints.can_merge(converted):

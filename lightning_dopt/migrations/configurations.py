@@ -8,6 +8,7 @@ from typing import Any
 
 from lightning_dopt.migrations.paths import present_path
 
+_PACKAGES = ("lightning_dopt.", "recipes.")
 _HEADER = re.compile(r"^# lightning_dopt format (\d+)", re.MULTILINE)
 _REMOVED = {
     "kappa": ("ExactDiffusion", "Extra", "exact_diffusion", "extra"),
@@ -19,7 +20,7 @@ _OF_PLANNER = ("prefer", "max_loss", "steps", "step_seconds", "pretrained")
 
 def migrate(text: str, configuration: Any) -> None:
     """Give a configuration that was loaded from a text the present paths and options, in place."""
-    if "lightning_dopt." in text:
+    if any(package in text for package in _PACKAGES):
         header = _HEADER.search(text)
         _migrate(configuration, int(header[1]) if header else None)
 
@@ -31,12 +32,14 @@ def _migrate(value: Any, version: int | None) -> None:
             _migrate(entry, version)
     elif isinstance(value, dict):
         _migrate(list(value.values()), version)
-        if str(value.get("class_path")).startswith("lightning_dopt."):
+        if str(value.get("class_path")).startswith(_PACKAGES):
             _migrate_component(value, version)
 
 
 def _migrate_component(component: dict[str, Any], version: int | None) -> None:
     component["class_path"] = present_path(component["class_path"])
+    if component["class_path"].startswith("recipes."):  # it may be the user's own
+        return
     name = component["class_path"].rpartition(".")[2]
     options = component.get("init_args")
     if not isinstance(options, dict):

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from importlib.util import find_spec
+
+from lightning_dopt_command.recipe_imports import file_of
 
 _PACKAGE = "lightning_dopt."
 _MOVED = {
@@ -46,7 +49,8 @@ _MOVED = {
 
 def present_path(path: str) -> str:
     """Return the path that a stored class has today."""
-    return next(filter(None, (_renamed(path, earlier, present) for earlier, present in _MOVED.items())), path)
+    moved = (_renamed(path, earlier, present) for earlier, present in _MOVED.items())
+    return _among_papers(path) or next(filter(None, moved), path)
 
 
 def earlier_paths(path: str) -> Iterator[str]:
@@ -54,6 +58,24 @@ def earlier_paths(path: str) -> Iterator[str]:
     yield from filter(None, (_renamed(path, present, earlier) for earlier, present in _MOVED.items()))
     # `outer` was one module. It still has these names, but `weights_only=True` compares whole paths.
     yield from filter(None, [_renamed(path, "outer.optimizers", "outer")])
+
+
+def _among_papers(path: str) -> str | None:
+    """The recipes of papers lay next to the others. ``recipes.X`` may also be the user's own module."""
+    top, *names = path.removeprefix(_PACKAGE).split(".")
+    module = names[:-1]
+    if top != "recipes" or not module or file_of(module).exists() or not file_of(["papers", *module]).exists():
+        return None
+    if not path.startswith(_PACKAGE) and _exists(path.rpartition(".")[0]):
+        return None
+    return ".".join([f"{_PACKAGE}recipes.papers", *names])
+
+
+def _exists(module: str) -> bool:
+    try:
+        return find_spec(module) is not None
+    except ModuleNotFoundError:  # its package does not
+        return False
 
 
 def _renamed(path: str, old: str, new: str) -> str | None:

@@ -38,7 +38,7 @@ def install() -> None:
     if torch.__version__ >= "2.6":  # before, a class has only its own path, and loading is not weights_only by default
         allowed += [(cls, path) for cls in classes for path in paths.earlier_paths(f"{cls.__module__}.{cls.__name__}")]
     torch.serialization.add_safe_globals(allowed)
-    torch.load = _with_earlier_paths(torch.load)
+    torch.load = _with_present_class_paths(_with_earlier_paths(torch.load))
 
 
 def _is_ours(cls: type) -> bool:
@@ -68,6 +68,21 @@ def _with_earlier_paths(usual: Callable[..., Any]) -> Callable[..., Any]:
         if position is not None:
             f.seek(position)
         return usual(f, map_location, module, **options)
+
+    return load
+
+
+def _with_present_class_paths(usual: Callable[..., Any]) -> Callable[..., Any]:
+    """Let ``torch.load`` rename the class that ``LightningCLI`` has noted in a checkpoint. No hook runs before its import."""
+
+    @functools.wraps(usual)
+    def load(*args: Any, **options: Any) -> Any:
+        loaded = usual(*args, **options)
+        for key in ("hyper_parameters", "datamodule_hyper_parameters") if isinstance(loaded, dict) else ():
+            arguments = loaded.get(key)
+            if isinstance(arguments, dict) and isinstance(arguments.get("_class_path"), str):
+                arguments["_class_path"] = paths.present_path(arguments["_class_path"])
+        return loaded
 
     return load
 

@@ -20,7 +20,7 @@ from typing import Any
 
 from lightning_dopt._utils.identity import difference, identity, parsed
 from lightning_dopt.checkpoints.format import FORMAT, State
-from lightning_dopt.migrations import engines
+from lightning_dopt.migrations import engines, recipes
 
 
 def migrate(kind: str, state: Mapping[str, Any], into: Any) -> State:
@@ -157,7 +157,14 @@ _STEPS: list[dict[str, Callable[[State], State]]] = [
     {},
     {},
     {},
-    {"plan": _plan_8, "rank file": _rank_file_8},
+    {
+        "plan": _plan_8,
+        "rank file": _rank_file_8,
+        "recipe": recipes.checkpoint_8,
+        "hosted recipe": recipes.hosted_run_8,
+        "hosted model": recipes.hosted_model_8,
+        "timm export": recipes.timm_export_8,
+    },
 ]
 """Entry ``k`` leads from format ``k`` to ``k + 1``, for each kind of state that has changed."""
 _FITS: dict[str, Callable[[State, Any], State]] = {

@@ -37,8 +37,6 @@ def emptiness(column: str) -> str:
 class Account:
     """The options that divide an input, and the roles that its parts have got."""
 
-    judges: bool = True
-    """False for a run that began before 0.8.0, in which only the names of files and columns count."""
     split_by: str | None = None
     """The option ``--data.split_by``."""
     split: str | None = None
@@ -65,20 +63,20 @@ class Account:
 
     def keeps(self, name: str) -> bool:
         """Check that a path within the data leads through no temporary folder or recycle bin, and note such a folder."""
-        if found := self.judges and _DISCARDED.search(name):
+        if found := _DISCARDED.search(name):
             self.note("discarded", [name[: found.end()]])
         return not found
 
     def refuse_logged_tables(self, files: Iterable[Path]) -> None:
         """Refuse the parquet files of a table whose log says which of them still count."""
-        for folder in {above for file in files if self.judges and file.suffix == ".parquet" for above in file.parents}:
+        for folder in {above for file in files if file.suffix == ".parquet" for above in file.parents}:
             for kind in (kind for kind, log in _LOGS.items() if any(folder.glob(log))):
                 advice = f"read it with a library for {kind}, and save the rows in another folder"
                 raise InputError(f"{folder}: is a {kind} table, whose files also have deleted rows; {advice}")
 
     def refuse_doubts(self, doubts: Sequence[str]) -> None:
-        """Stop at what might be a split or a label. An earlier run has settled it by its own rules."""
-        if self.judges and doubts:
+        """Stop at what might be a split or a label."""
+        if doubts:
             raise InputError(doubts[0])
 
     def refuse_unread(self, files: Sequence[object], advice: str) -> None:

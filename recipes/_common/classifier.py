@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 from typing_extensions import override
 
-from lightning_dopt.lightning import Trainer
+from lightning_dopt.lightning import Trainer, _private
 
 from .class_scores import ClassScores, as_text
+from .data_sharing import gather
 from .errors import InputError
+from .history import METRIC, DividedData
+from .labels import label_name
 from .length import WholeRun
+from .resuming import peek
 
 _MOST_COLUMNS = 50
 """Up to this number of classes, a prediction has the probability of each."""
+
+_private.note_checkpoints()  # at the import, since spawned ranks create no module
 
 
 class Classifier(WholeRun):
@@ -34,6 +40,25 @@ class Classifier(WholeRun):
         """Build the network for the classes of a data module, unless there is one. Collective."""
         raise NotImplementedError
 
+    def classes_in(self, checkpoint: Mapping[str, Any]) -> list[str]:
+        """Return the classes of a checkpoint; none for that of another recipe."""
+        raise NotImplementedError
+
+    def reorder_classes(self, classes: list[str]) -> None:
+        """Give the classes of the network another order. Its head is about to be loaded."""
+        self.label_names = classes
+        if self.trainer.state.fn == "fit":
+            _private.forget_training_loader(self.trainer)
+
+    def follow_order(self, checkpoint: Mapping[str, Any]) -> None:
+        """Take the order of the classes from a checkpoint that :func:`stored_classes` could not read."""
+        trainer: Any = self._trainer
+        stored = self.classes_in(checkpoint)
+        if trainer is None or stored == self.label_names or sorted(stored) != sorted(self.label_names):
+            return
+        if not getattr(trainer.datamodule, "has_given_classes", True):
+            self.reorder_classes(stored)
+
     @override
     def on_test_start(self) -> None:
         self._scores = ClassScores(self.label_names, self.device)
@@ -50,6 +75,8 @@ class Classifier(WholeRun):
         assert self._scores is not None
         self.test_report = report = self._scores.report()
         self._scores = None
+        if self.history.mark is not None:
+            report[METRIC] = 1.0
         values = {f"test/{name}": report[name] for name in ("loss", "acc", "f1")}
         values |= {f"test/f1/{name}": scores["f1"] for name, scores in report["classes"].items()}
         self.log_dict(values, sync_dist=True)
@@ -87,6 +114,28 @@ def build_network(trainer: Trainer | None, data: Any, stage: str) -> None:
     """
     if trainer is not None and isinstance(trainer.lightning_module, Classifier):
         trainer.lightning_module.build_for(data, stage)
+
+
+def stored_classes(data: DividedData, stage: str) -> list[str]:
+    """Return the classes of the run that a fit continues; none for a new run. Collective.
+
+    The network is built for them before Lightning loads the checkpoint.
+    """
+    module = data.trainer and data.trainer.lightning_module
+    if stage != "fit" or not isinstance(module, Classifier):
+        return []
+    # Without the mark, a machine with other classes has other data than it should, and the run refuses it.
+    if data.facts_of_run is not None and module.history.mark is not None:
+        return list(data.facts_of_run.get("--data.classes", ()))
+    path = _private.checkpoint_to_load(data.trainer)
+    checkpoint = peek(str(path)) if path else None
+    return next(filter(None, gather(data.trainer, module.classes_in(checkpoint or {}))), [])
+
+
+def has_all(classes: Sequence[str], labels: Collection[str]) -> bool:
+    """Check that a head with these classes has an output for each label."""
+    known = {*classes, *map(label_name, classes)}
+    return all(label in known or label_name(label) in known for label in labels)
 
 
 def places_in_head(known: Sequence[str], classes: Sequence[str]) -> list[int] | None:

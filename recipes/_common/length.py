@@ -15,12 +15,14 @@ from typing_extensions import override
 
 from lightning_dopt import export
 from lightning_dopt.callbacks import DifferentialPrivacy
+from lightning_dopt.export import division
 from lightning_dopt.lightning import Callback, CombinedLoader, LightningModule, Trainer, _private, rank_zero_info
 from lightning_dopt.strategies import ReplicaStrategy
 from lightning_dopt.tools import check_int
 
 from .data_sharing import can_compare
 from .errors import InputError
+from .history import History
 from .resuming import Resume, another_run
 
 AVERAGING = ("WeightAveraging", "StochasticWeightAveraging")
@@ -73,6 +75,7 @@ class WholeRun(LightningModule):
         self._optimizer_classes: dict[str, list[str]] = {}
         self._resumed_optimizers: dict[str, list[str]] = {}
         self.resume = Resume()
+        self.history = History()
 
     @property
     @override
@@ -123,6 +126,7 @@ class WholeRun(LightningModule):
                 module.reset()
         self._refuse_other_optimizers()
         self.resume.note_optimizers(self.trainer)
+        self.history.settle(self.trainer)
 
     def _refuse_other_optimizers(self) -> None:
         """Refuse to load the state of one optimizer into another, which Lightning would do next."""
@@ -156,6 +160,14 @@ class WholeRun(LightningModule):
             self._validated_norms = self._norms() if self._ends_with_round() else None
 
     @override
+    def on_validation_epoch_start(self) -> None:
+        self.history.report(self, "val")
+
+    @override
+    def on_test_epoch_start(self) -> None:
+        self.history.report(self, "test")
+
+    @override
     def on_validation_end(self) -> None:
         """Keep the metrics for the model card. Those of a private run must not be published."""
         trainer = self.trainer
@@ -171,6 +183,10 @@ class WholeRun(LightningModule):
     def on_train_start(self) -> None:
         """Log the validation before training, unless this machine has joined a run that is further."""
         self.resume.apply_changes(self.trainer)
+        if self.history.rows_have_changed:
+            self.history.restart(self.trainer)
+            self.initial_metrics = {}
+            self._last_metrics = {}
         if self.initial_metrics and not self.trainer.global_step:
             self.trainer.callback_metrics.update({k: torch.tensor(v) for k, v in self.initial_metrics.items()})
             for logger in self.trainer.loggers:
@@ -242,8 +258,11 @@ class WholeRun(LightningModule):
             options: The arguments of the module; ``None`` stands for a default.
         """
         trainer: Any = self._trainer
+        card: dict[str, Any] = {"task": task, "base": base}
+        if self.history.mark is not None:
+            card[division.MARK] = self.history.mark
         if trainer is None:
-            return {"task": task, "base": base}
+            return card
         shown = {f"--model.{name}": value for name, value in options.items() if value is not None}
         if trainer.optimizers and "lr" in trainer.optimizers[0].defaults:
             shown.setdefault("--model.lr", trainer.optimizers[0].defaults["lr"])
@@ -258,7 +277,7 @@ class WholeRun(LightningModule):
         if "--optimizer" in shown:  # it replaces these
             shown = {option: value for option, value in shown.items() if option not in _OF_OPTIMIZER}
         metrics = {"0": self.initial_metrics} | self._last_metrics
-        card: dict[str, Any] = {"task": task, "base": base, "options": shown}
+        card["options"] = shown
         card["metrics"] = {step: values for step, values in metrics.items() if values}
         if hasattr(trainer.datamodule, "card_facts") and not self._is_private():
             card["data"] = trainer.datamodule.card_facts()
@@ -272,14 +291,14 @@ class WholeRun(LightningModule):
     @override
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Take over the first and the last validation of the run, and check that this fit may resume it."""
+        division.migrate_checkpoint(checkpoint)
+        self.history.load(checkpoint)
         self._last_metrics = dict(checkpoint.get(export.KEY, {}).get("card", {}).get("metrics", {}))
         self.initial_metrics = self._last_metrics.pop("0", {})
         if self._trainer is not None and self.trainer.state.fn == "fit":
             self._resumed_optimizers = dict(checkpoint.get(_OPTIMIZERS, {}))
             self.resume.load(self, checkpoint)
-        # With WeightAveraging, the classifiers of earlier releases saved an empty average.
-        if checkpoint.get("current_model_state") and not checkpoint["state_dict"]:
-            checkpoint["state_dict"] = checkpoint["current_model_state"]
+            self.history.settle(self.trainer)
 
     def _norms(self) -> list[float]:
         tensors = chain((p for p in self.parameters() if p.requires_grad), self.buffers())

@@ -16,6 +16,8 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from lightning_dopt import export
 from lightning_dopt.callbacks import LowRank
+from lightning_dopt.checkpoints.format import FORMAT
+from lightning_dopt.export.division import RECIPE, migrate_checkpoint
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.lowrank import in_checkpoints
 from lightning_dopt.lowrank.convert import conversions
@@ -25,8 +27,6 @@ from lightning_dopt.strategies.link import has_other_machines
 from .data_sharing import can_compare, gather
 from .errors import InputError
 
-_KEY = "lightning_dopt.recipe"
-"""Entry of a checkpoint with the options of its command, and those that have changed during the run."""
 _STRATEGY = "--trainer.strategy"
 _LONGEST = 60
 """Characters of a value in a message."""
@@ -127,14 +127,14 @@ class Resume:
 
     def load(self, module: Any, checkpoint: Mapping[str, Any], keeps_format: bool = True) -> None:
         """Compare the conversion to low rank, and the options that only the command line knows."""
-        stored = checkpoint.get(_KEY, {})
+        stored = checkpoint.get(RECIPE, {})
         self.earlier = dict(stored.get("earlier", {}))
         _compare_conversion(module, checkpoint)
         now = _of_command(module)
         if now is None:
             return
         before = stored.get("command")
-        if before is None:  # a script or an earlier release has written it
+        if before is None:  # as in the checkpoint of a script
             before, now = _of_card(module.trainer, checkpoint)
         if _STRATEGY not in before or _STRATEGY not in now:
             before = {option: value for option, value in before.items() if not option.startswith(_STRATEGY)}
@@ -149,7 +149,7 @@ class Resume:
 
     def save(self, module: Any, checkpoint: dict[str, Any]) -> None:
         """Add what :meth:`load` needs."""
-        checkpoint[_KEY] = {"command": _of_command(module), "earlier": dict(self.earlier)}
+        checkpoint[RECIPE] = {"format": FORMAT, "command": _of_command(module), "earlier": dict(self.earlier)}
 
     def card_options(self, module: Any) -> dict[str, Any]:
         """Return the rows of the model card for the command, the conversion, and the options that have changed."""
@@ -181,21 +181,29 @@ class Resume:
         rank_zero_warn(f"from step {step} on, the run continues with {listed}")
 
 
-def _summary(path: str) -> dict[str, Any] | None:
-    """Return the entries of a local checkpoint that :meth:`Resume.load` compares, without reading its tensors."""
-    is_sharded = os.path.isdir(path)
-    file = os.path.join(path, "meta.pt") if is_sharded else path
+def peek(path: str) -> dict[str, Any] | None:
+    """Return a local checkpoint in the present format, without reading its tensors; ``None`` if that is not possible."""
+    file = os.path.join(path, "meta.pt") if os.path.isdir(path) else path
     try:
-        checkpoint = torch.load(file, map_location="cpu", mmap=True, weights_only=True)
-    except Exception:  # it is missing, remote or damaged; the strategy deals with that, and `load` compares later
+        checkpoint: dict[str, Any] = torch.load(file, map_location="cpu", mmap=True, weights_only=True)
+        migrate_checkpoint(checkpoint)
+    except Exception:  # it is missing, remote or damaged; the strategy deals with that, and the hooks compare later
+        return None
+    return checkpoint
+
+
+def _summary(path: str) -> dict[str, Any] | None:
+    """Return the entries of a local checkpoint that :meth:`Resume.load` compares."""
+    checkpoint = peek(path)
+    if checkpoint is None:
         return None
     about = checkpoint.get(export.KEY, {})
     entries = {
-        _KEY: checkpoint.get(_KEY, {}),
+        RECIPE: checkpoint.get(RECIPE, {}),
         export.KEY: {name: about[name] for name in ("card", "low_rank") if name in about},
         "callbacks": {"LowRank": in_checkpoints.callback_state(checkpoint)},
     }
-    return {**_plain(entries), "is_sharded": is_sharded}
+    return {**_plain(entries), "is_sharded": os.path.isdir(path)}
 
 
 def _renew(optimizer: Any, groups: list[dict[str, Any]], schedulers: list[Any], changes: Collection[str]) -> None:
@@ -255,7 +263,7 @@ def _compare_conversion(module: Any, checkpoint: Mapping[str, Any]) -> None:
 
 
 def _flat(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of ``LowRank`` by their names. Earlier releases have stored other ``blocks`` than were given."""
+    """Return the options of ``LowRank`` by their names. The stored ``blocks`` need not be those that were given."""
     method = options["method"]
     given = {**options, **method["arguments"], "method": method["name"]}
     return {f"LowRank's {name}": value for name, value in given.items() if name != "blocks"}

@@ -17,7 +17,6 @@ from torch.utils.data import DataLoader, Dataset
 from lightning_dopt.data import rank_sampler
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import COMPRESSED, FileError, is_hidden, read_bytes, read_text, suffix
-from lightning_dopt.strategies.link import has_other_machines
 from lightning_dopt.tools import check_choice, check_float, check_int
 from lightning_dopt_command.system.files import in_order
 
@@ -51,8 +50,8 @@ def text_files(path: str | None, pattern: str | None) -> list[Path]:
     return found
 
 
-def _check_held_out(path: str, files: list[Path], is_new_run: bool) -> None:
-    """Refuse a folder with files for training and held-out ones. A resumed run must keep its text, so it only warns."""
+def _check_held_out(path: str, files: list[Path]) -> None:
+    """Refuse a folder with files for training and held-out ones."""
     texts = [file.relative_to(Path(path).expanduser()) for file in files if suffix(file) in _PROSE]
     splits = names_of_splits({name for file in texts for name in file.with_suffix("").parts})
     held = {name for name, split in splits.items() if split != "train"}
@@ -60,7 +59,7 @@ def _check_held_out(path: str, files: list[Path], is_new_run: bool) -> None:
     if not named:
         return
     advice = "choose the files for training with pattern, such as '*train*' or 'train/*'"
-    if is_new_run and "train" in splits.values():
+    if "train" in splits.values():
         raise RefusalError(f"TextFolder(path={path!r}): would also train on {listed(named, 3)}; {advice}")
     warnings.warn(f"TextFolder(path={path!r}): also trains on {listed(named, 3)}; {advice}", stacklevel=2)
 
@@ -228,11 +227,8 @@ class TextFolder(LightningDataModule):
     def train_dataloader(self) -> DataLoader[Tensor]:
         """Shuffled windows of this worker's part (:func:`recipes._common.loading.memory_loader`)."""
         assert self._train is not None
-        trainer = self.trainer
         if self.path is not None and self.pattern is None and len(self.files) > 1:
-            # A machine may join an earlier hosted run without a checkpoint.
-            is_new_run = trainer is None or not (trainer.ckpt_path or has_other_machines(trainer))
-            _check_held_out(self.path, self.files, is_new_run)
+            _check_held_out(self.path, self.files)
         sampler = rank_sampler(len(self._train), self.trainer, self.partition, seed=self.seed)
         return memory_loader(self._train, self.batch_size, self.num_workers, sampler)
 

@@ -117,6 +117,8 @@ class Pretraining(CausalLM):
             default_epochs=1,
             bf16=bf16,
         )
+        if not pretrained:  # `name` gives only the architecture
+            self.history.mark = None
         self.default_epochs = -1  # setup gives a Trainer without a length its steps
         self._dense_size = sum(p.numel() for p in self.parameters())
         self._epoch: int | None = None

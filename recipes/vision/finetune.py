@@ -16,7 +16,7 @@ from torchmetrics.classification import MulticlassAccuracy
 
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.export import KEY
+from lightning_dopt.export import KEY, division
 from lightning_dopt.lightning import Callback, rank_zero_info, rank_zero_warn
 from lightning_dopt.lowrank.convert import conversions
 from lightning_dopt.lowrank.saved import create_timm
@@ -28,8 +28,6 @@ from .._common.data_sharing import on_every_rank
 from .._common.errors import InputError
 from .._common.length import AVERAGING
 from .._common.loss_log import log_loss
-from .._common.rates import planned_factor, rate_factor
-from .._earlier.runs import mark_of
 from ..llm.precision import Bfloat16
 from ..predictions import Inputs
 from . import network, optimizers, speed
@@ -82,7 +80,7 @@ class Finetune(Classifier):
     """
 
     model: nn.Module
-    allow_changes = True  # scripts have always resumed this module with other options; `dopt fit` asks first
+    allow_changes = True  # a script may resume this module with other options; `dopt fit` asks first
 
     def __init__(
         self,
@@ -123,6 +121,8 @@ class Finetune(Classifier):
         self._compiles = compile
         self.name, self.model_args = network.timm_name(name), dict(model_args or {})
         self.pretrained, self.freeze_statistics = pretrained, freeze_statistics
+        if pretrained:
+            self.history.mark = division.of_export(self.name)
         self._chooses = freeze_statistics is None
         self.image_size = None if image_size is None else check_int(owner, "image_size", image_size, 1)
         self.lr = None if lr is None else check_float(owner, "lr", lr, 0.0, open_low=True)
@@ -219,6 +219,15 @@ class Finetune(Classifier):
                 "machines may have different classes, so BatchNorm learns different statistics on each, and the mean "
                 f"model may validate badly: {advice}"
             )
+
+    def classes_in(self, checkpoint: Mapping[str, Any]) -> list[str]:
+        """See :class:`Classifier`."""
+        return list(checkpoint.get(KEY, {}).get("label_names", ()))
+
+    def reorder_classes(self, classes: list[str]) -> None:
+        """See :class:`Classifier`."""
+        super().reorder_classes(classes)
+        self._pretrained_cfg["label_names"] = list(classes)
 
     def _build_as_trained(self) -> None:
         """Build the network with its own classes and input, if ``name`` is a trained classifier such as an export."""
@@ -353,7 +362,7 @@ class Finetune(Classifier):
 
     def configure_optimizers(self) -> Any:
         """The optimizer, without decay of norms and biases, and a schedule over all steps."""
-        lr = self.lr or 5e-4 * (rate_factor(self.trainer) if self.optimizer == "adamw" else 1.0)
+        lr = self.lr or 5e-4
         head = {id(p) for p in network.head_of(self.model).parameters()}
         kinds: dict[tuple[bool, bool], list[nn.Parameter]] = {}
         for p in self.parameters():
@@ -377,12 +386,7 @@ class Finetune(Classifier):
         if not 0 <= steps < math.inf:
             raise InputError("the learning rate decays until the end: set --trainer.max_epochs or --trainer.max_steps")
         warmup = round(self.warmup * steps)
-        trainer, follows = self.trainer, self.lr is None and self.optimizer == "adamw"
-
-        def factor(step: int) -> float:
-            return _warmup_cosine(step, warmup, int(steps)) * (planned_factor(trainer) if follows else 1.0)
-
-        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: _warmup_cosine(step, warmup, int(steps)))
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "interval": "step"}}
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
@@ -394,7 +398,7 @@ class Finetune(Classifier):
         options = _options(self.hparams) | {"freeze_statistics": bool(self.freeze_statistics)}
         base = self.model.pretrained_cfg.get("hf_hub_id") or self.name  # type: ignore[union-attr, operator]
         card = self._card("image-classification", base if self.pretrained else None, options)
-        checkpoint[KEY] = self._description() | {"card": card} | mark_of(self._trainer)
+        checkpoint[KEY] = self._description() | {"card": card}
         if converted := conversions(self):
             checkpoint[KEY]["low_rank"] = converted
         checkpoint[_FROZEN] = bool(self.freeze_statistics)
@@ -419,6 +423,7 @@ class Finetune(Classifier):
         source = trainer.ckpt_path if trainer is not None else "the checkpoint"
         if saved.get("kind") != "timm":
             raise InputError(f"{source} is not a checkpoint of vision/finetune")
+        self.follow_order(checkpoint)
         if self.label_names and trainer is not None and trainer.state.fn == "fit":
             self._compare_options(checkpoint)
         super().on_load_checkpoint(checkpoint)
@@ -453,7 +458,7 @@ class Finetune(Classifier):
         resuming.compare(self.trainer, _essentials(checkpoint[KEY]), _essentials(self._description()))
         stored = _options(checkpoint.get("hyper_parameters", {}))
         now = _options(self.hparams)
-        # An earlier release lacked some options, and a run that has chosen its statistics keeps them.
+        # Only stored options can be compared, and a run that has chosen its statistics keeps them.
         names = [name for name in now if name in stored and name not in _OF_NETWORK]
         if self._chooses or checkpoint.get(_FROZEN) == self.freeze_statistics:
             names = [name for name in names if name != "freeze_statistics"]

@@ -202,20 +202,20 @@ def places_of(
     near = known.near(root, depth, metadata)
 
     of_folders = {split for split, _ in by_folder.values()}
-    of_folders = of_folders if len(of_folders) > 1 and account.judges else set()
-    splits = known.splits(given + near, of_folders) if account.judges else {}
+    of_folders = of_folders if len(of_folders) > 1 else set()
+    splits = known.splits(given + near, of_folders)
     if "train" in map(split_of, set(splits.values())) and not of_folders:
         kept = {name: kept[name] for name in kept if name in splits}
     has_table = given or any(table.label and table.has_header and table.file in others for table in near)
     doubts: list[str] = []
-    if account.judges and (rules.level is not None or not (has_table or rules.columns)):
+    if rules.level is not None or not (has_table or rules.columns):
         wanted = {path: by_folder[path] for path in kept.values() if by_folder[path][1] not in rules.ignored}
         wanted, doubts = layouts.judged(wanted, rules.classes, rules.level, account, _LEVELS)
         by_folder |= wanted
     places = {name: by_folder[path] for name, path in kept.items()}
 
     classes = {label for split, label in places.values() if split == "train" and label}
-    are_holders = account.judges and near and all(map(layouts.HOLDER.fullmatch, classes - {*rules.classes} or [""]))
+    are_holders = near and all(map(layouts.HOLDER.fullmatch, classes - {*rules.classes} or [""]))
     lacks_classes = len(classes) < 2 or are_holders or {file.stem for file in numbered} - {*rules.classes}
     labeled = [table for table in near if table.label and rules.level is None]
     tables = given or [table for table in labeled if table.file in others] or (labeled if len(classes) < 2 else [])
@@ -230,13 +230,13 @@ def places_of(
                 known.required(file)
         folder.tables += tables
         places = _by_tables(folder, known, tables) if tables else places
-    elif account.judges:
+    else:
         known.complete(places, classes, tables)
     if not folder.tables:
         account.refuse_doubts(doubts)
         folder.doubts += account.guesses
 
-    used = {table.file.resolve() for table in (given + near if account.judges else folder.tables)}
+    used = {table.file.resolve() for table in given + near}
     for file in (file for file in others if not used or file.resolve() not in used):
         folder.leave_out("without an image extension", root / others[file])
     with_class = [name for name, (_, label) in places.items() if label and label not in rules.ignored]
@@ -260,9 +260,7 @@ def _by_tables(folder: Folder, known: Tables, tables: Sequence[LabelTable]) -> d
                 raise RefusalError(f"{row.place}: {name} has a different class in {first.place}")
             found[name] = row if row.split else first
     folder.classes_from = listed(f"{table.file} ({table.key}, {table.label})" for table in folder.tables)
-    # Only an earlier run takes its splits from these tables alone.
-    own = {name: split_of(row.split or "") for name, row in found.items() if not folder.account.judges}
-    splits = {name: own.get(name) or split_of_path(name.split("/")[:-1], alone=True) for name in found}
+    splits = {name: split_of_path(name.split("/")[:-1], alone=True) for name in found}
     return {name: (splits[name] or "train", row.label) for name, row in found.items()}
 
 

@@ -35,20 +35,19 @@ def draws(images: Sequence[Picture], content: np.ndarray, seed: int) -> tuple[np
     return of_images, of_classes.argsort(kind="stable").argsort()[labels]
 
 
-def held_out(draws: np.ndarray, labels: np.ndarray, fraction: float, content: np.ndarray | None) -> np.ndarray:
+def held_out(draws: np.ndarray, labels: np.ndarray, fraction: float, content: np.ndarray) -> np.ndarray:
     """Mark a fraction of each class, by the lowest :func:`draws`.
 
-    Each class keeps an image for training. What rounding takes from one class, the next one gives. With ``content``, copies
-    count as one image, and stay together unless nothing could be held out then.
+    Each class keeps an image for training. What rounding takes from one class, the next one gives. Images with equal
+    ``content`` count as one, and stay together unless nothing could be held out then.
     """
     order = np.lexsort((draws, labels))
-    if content is not None:
-        # The first name stands for its copies, so that an image with many is not likelier to be held out.
-        _, firsts = np.unique(content, return_index=True)
-        firsts = firsts[~_is_among(content[firsts], _with_several_labels(labels, content))]
-        chosen = _first_of_each_class(order[np.isin(order, firsts)], labels, fraction)
-        if chosen:
-            return _is_among(content, content[chosen])
+    # The first name stands for its copies, so that an image with many is not likelier to be held out.
+    _, firsts = np.unique(content, return_index=True)
+    firsts = firsts[~_is_among(content[firsts], _with_several_labels(labels, content))]
+    chosen = _first_of_each_class(order[np.isin(order, firsts)], labels, fraction)
+    if chosen:
+        return _is_among(content, content[chosen])
     return np.isin(np.arange(len(draws)), _first_of_each_class(order, labels, fraction))
 
 

@@ -135,7 +135,7 @@ class LabelTable:
 
     def rows(self, account: Account, with_labels: bool = True) -> Iterator[Row]:
         """Read the rows. A split comes from its column, or else from the name of the table."""
-        survey = Survey(self._rows.values() if account.judges else ())
+        survey = Survey(self._rows.values())
         if len(self.fitting) > 1:
             advice = f"choose one, as with --data.columns '[{self.fitting[1]},{self.label or 'LABEL'}]'"
             raise RefusalError(f"{self.file}: both {self.fitting[0]!r} and {self.fitting[1]!r} name images; {advice}")
@@ -147,16 +147,12 @@ class LabelTable:
         default = split_of_list(self.file) if is_chosen else None
         if marks.cells or marks.rest:
             default = default or "train"
-        column = None
-        if not account.judges:
-            column = column_among(self._table.header[::-1], SPLITS)
-            default = split_of(self.file.name)
         for place, row in self._rows.items() if with_labels or default else ():
             try:
                 file, label = (self._text(row, name) for name in (self.key, self.label if with_labels else None))
             except ValueError as error:
                 raise RefusalError(f"{place}: {error}") from error
-            split = self._text(row, column) or marks.split_in(row) or default
+            split = marks.split_in(row) or default
             yield Row(place, file.replace("\\", "/"), label, split)
 
     def _text(self, row: dict[str, Any], column: str | None) -> str:

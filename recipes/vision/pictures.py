@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
+from lightning.pytorch.utilities import rank_zero_info
 from timm.data import create_transform
 from torch import Tensor
 from torch.utils.data import DataLoader
@@ -25,7 +25,7 @@ from lightning_dopt.tools import check_float, check_int
 
 from .._common import resuming
 from .._common.account import Account
-from .._common.classifier import build_network
+from .._common.classifier import build_network, has_all, stored_classes
 from .._common.continuing import continuing, loader_class, skipping_trained
 from .._common.data_sets import hub
 from .._common.data_sets.choice import Wanted
@@ -40,13 +40,12 @@ from .._common.data_sharing import (
 from .._common.data_weights import DataWeights, id_of_file
 from .._common.errors import InputError
 from .._common.given_classes import spelled
+from .._common.history import DividedData
 from .._common.labels import as_declared, common_order, label_name
 from .._common.loading import default_workers, start_method
 from .._common.splits import NO_TEST_SPLIT, split_of
 from .._common.wording import listed
-from .._earlier import images as earlier
-from .._earlier.runs import VersionedData
-from . import folders, holdout, reading, shard_index, shards, sources
+from . import folders, holdout, network, reading, shard_index, shards, sources
 from .classes import RankClasses, agree, shares_differ
 from .folders import Folder
 from .images import PackedImages, Picture, counts_of, has_label, select
@@ -57,7 +56,7 @@ _DRAWN = 40
 """Classes on a contact sheet."""
 
 
-class PictureFolder(VersionedData):
+class PictureFolder(DividedData):
     """Images in ``path/CLASS/``, in ``path/SPLIT/CLASS/``, with their classes in a table, or in shards, for :class:`Finetune`.
 
     Ranks with the same images divide them; a rank with other images reads all of its own. The classes are those of all
@@ -146,8 +145,6 @@ class PictureFolder(VersionedData):
         self.cache = cache
         self._wanted = Wanted(config, split, val_split)
         self._is_packed = False
-        self._separates_copies = True
-        """Whether copies of an image are held out together. Runs of earlier releases continue without that."""
         self.labels, self.split_by = labels, split_by
         self.columns = columns and [str(column) for column in columns]
         self._typed_classes = classes
@@ -166,6 +163,13 @@ class PictureFolder(VersionedData):
         """This rank's images for ``train``, ``val`` and ``test``, after ``setup``."""
         self._shares: dict[str, Shares] = {}
         self._fingerprints: dict[str, str] = {}
+        self._stored: list[str] = []
+        """The classes of the run that this fit continues, or of the export that is evaluated."""
+
+    @property
+    def has_given_classes(self) -> bool:
+        """Whether the option ``classes`` is set."""
+        return self._given is not None
 
     def setup(self, stage: str) -> None:
         """Find the images, and agree with the other ranks on the classes and on who reads what. Collective."""
@@ -173,10 +177,8 @@ class PictureFolder(VersionedData):
             raise InputError(
                 "the machines of an elastic run cannot compare their folders: set --data.classes '[a, b, ...]'"
             )
-        # After a fit, the held-out part is that of the fit, whichever export it has started from.
-        only_evaluates = stage != "fit" and not self._shares
-        module = self.trainer and self.trainer.lightning_module
-        self._look_ahead(stage, earlier.rules_of_export(module) if only_evaluates else None)
+        self._look_at_run(stage)
+        self._stored = stored_classes(self, stage) if stage == "fit" else self._classes_of_model()
         folder = self._find(stage)
         if self.trainer is None or self.trainer.local_rank == 0:  # a warning would be shown on the first node only
             for note in folder.notes() + folder.doubts:
@@ -190,6 +192,12 @@ class PictureFolder(VersionedData):
             rank_zero_info(printable(line))
         build_network(self.trainer, self, stage)
 
+    def _classes_of_model(self) -> list[str]:
+        module = self.trainer and self.trainer.lightning_module
+        name = str(getattr(module, "name", ""))
+        config = network.source_config(name) if name.startswith("local-dir:") else {}
+        return list(getattr(module, "label_names", None) or config.get("label_names") or ())
+
     def _find(self, stage: str) -> Folder:
         folder, fingerprints = on_every_rank(self.trainer, lambda: self._read(stage))
         self.splits = folder.splits
@@ -200,8 +208,7 @@ class PictureFolder(VersionedData):
                 folder.doubts.append(f"{self.path} {NO_TEST_SPLIT}")
         self._fingerprints = fingerprints
         for split, images in self.splits.items():
-            at_random = split == "train" and not self.began_earlier
-            self._shares[split] = Shares(self.trainer, fingerprints[split], len(images), at_random=at_random)
+            self._shares[split] = Shares(self.trainer, fingerprints[split], len(images), at_random=split == "train")
         self._agree_on_classes(folder, stage)
         options = self._given_channels, self._given_bits
         ranks = gather(self.trainer, (dict(counts_of(self.splits["train"])), folder.gray, folder.bits, options))
@@ -227,18 +234,19 @@ class PictureFolder(VersionedData):
         if self._typed_classes is not None:
             self._given = spelled(self._typed_classes, self._found)
         own = RankClasses.of(self.splits, self._given, by_folders=not (self._is_packed or folder.tables))
-        ranks, orders, packed = zip(*gather(self.trainer, (tuple(own), folder.declared, self._is_packed)), strict=True)
-        declared = [] if self.began_earlier else as_declared(self._found, common_order(orders), self.ignore_labels)
+        ranks, orders = zip(*gather(self.trainer, (tuple(own), folder.declared)), strict=True)
+        declared = as_declared(self._found, common_order(orders), self.ignore_labels)
         self.classes, doubts = agree([RankClasses(*rank) for rank in ranks], stage == "fit", declared)
-        if self.began_earlier and self._given is None and not any(packed):
-            self.classes.sort()
+        self._labels = self._given or [name for name in self.classes if name in self._found]
         folder.doubts += doubts
-        if stage == "fit" and len(self._given or self._found.intersection(self.classes)) < 2:
+        if stage == "fit" and len(self._labels) < 2:
             hint = f", or name {Path(self.path, own.train[0])}" if own.inner else ""
             remedy = "make a subfolder for each class, or a table (--data.labels)"
             if self._is_packed and folder.classes_from:
                 remedy = "choose shards or rows that have others"
             raise InputError(f"--data.path {self.path}: found only one class, {own.train[0]!r}: {remedy}{hint}")
+        if stage == "fit" and self._given is None and has_all(self._stored, self._labels):
+            self.classes = self._stored
 
     def _read(self, stage: str) -> tuple[Folder, dict[str, str]]:
         test_path = self.test_path if stage == "test" else None
@@ -269,30 +277,28 @@ class PictureFolder(VersionedData):
         return folder, {split: folders.fingerprint(pictures) for split, pictures in splits.items()}
 
     def _scan(self, path: str, stage: str, is_for_test: bool) -> Folder:
-        began_earlier = self.began_earlier and not is_for_test
         uses = {"train", "val", "test"} if stage == "test" else {"train", "val"}
         if is_for_test:
             uses.remove("train")
         wanted, split_by = (self._wanted, self.split_by) if path == self.path else (Wanted(), None)
-        account = Account(self.rules > 1, split_by, wanted.split)
-        found = sources.shards_of(path, wanted, uses, account, began_earlier)
+        account = Account(split_by, wanted.split)
+        found = sources.shards_of(path, wanted, uses, account)
         account.inner = found.inner
         self._is_packed = bool(found.sources)
-        unnamed = {*(self._given or ()), *self.ignore_labels}.difference(*found.classes.values())
-        if self.began_earlier or any(map(str.isdigit, unnamed)):  # the model or the options know classes by number
+        unnamed = {*(self._given or self._stored), *self.ignore_labels}.difference(*found.classes.values())
+        if any(map(str.isdigit, unnamed)):  # the model or the options know classes by number
             found.classes = {}
         rules = folders.Rules(self.labels, self.columns, self._given or (), self.ignore_labels)
         if not self._is_packed:
             return folders.scan(Path(path).expanduser(), rules, account)
         if self.weights is not None:
             raise InputError(f"--data.weights={self.weights}: is for folders of image files, and {path} has shards")
-        version = max(self.rules, is_for_test)
-        options = shard_index.Options(self.columns, self.check, True, rules.table is not None, version, split_by)
+        options = shard_index.Options(self.columns, self.check, True, rules.table is not None, split_by)
         return shards.scan(found, options, self.cache, rules, account)
 
     def _tested_elsewhere(self) -> np.ndarray:
         """Return the hashes of the images of a local ``test_path``."""
-        if self.rules > 1 and self.test_path and self.test_path != self.path and not hub.name_in(self.test_path):
+        if self.test_path and self.test_path != self.path and not hub.name_in(self.test_path):
             with suppress(ValueError):  # it may be on another machine, and `dopt test` reports its faults
                 folder = self._scan(self.test_path, "test", is_for_test=True)
                 folder.keep_for_testing()
@@ -303,15 +309,12 @@ class PictureFolder(VersionedData):
         """Leave out the copies of held-out images, and make a validation split unless there is one."""
         splits = folder.splits
         holds_out = bool(self.val_fraction and splits["train"] and not splits["val"])
-        content = holdout.contents(splits, reads_all=(holds_out and not self.began_earlier) or tested.size > 0)
-        if self.rules > 1:
-            folder.leave_out_copies(content, tested)
+        content = holdout.contents(splits, reads_all=holds_out or tested.size > 0)
+        folder.leave_out_copies(content, tested)
         if holds_out and splits["train"]:
             images, numbers = splits["train"], content["train"]
-            draws = (
-                earlier.draws(images, self.seed) if self.began_earlier else holdout.draws(images, numbers, self.seed)
-            )
-            held = holdout.held_out(*draws, self.val_fraction, numbers if self._separates_copies else None)
+            draws = holdout.draws(images, numbers, self.seed)
+            held = holdout.held_out(*draws, self.val_fraction, numbers)
             for split, chosen in (("train", ~held), ("val", held)):
                 splits[split] = select(images, chosen)
                 content[split] = numbers[chosen]
@@ -436,10 +439,9 @@ class PictureFolder(VersionedData):
         # The model's classes may be spelled as in the table that it was trained on.
         numbers = {label_name(name): number for number, name in enumerate(classes)}
         numbers |= {name: number for number, name in enumerate(classes)}
-        needed = self._given or [name for name in self.classes if name in self._found]
-        if unknown := [name for name in needed if not numbers.keys() & {name, label_name(name)}]:
+        if unknown := [name for name in self._labels if not numbers.keys() & {name, label_name(name)}]:
             raise InputError(f"--data.path {self.path}: the model does not know the class {unknown[0]!r}")
-        labels = {name: numbers[name if name in numbers else label_name(name)] for name in needed}
+        labels = {name: numbers[name if name in numbers else label_name(name)] for name in self._labels}
         training = split == "train"
         augmentation = {
             "scale": (self.min_crop, 1.0),
@@ -464,34 +466,31 @@ class PictureFolder(VersionedData):
         """Return a hash of each distinct data set for training, and the options."""
         if not self._shares:
             return {}
-        state = {"sites": self._data_sets(), "options": self._options(), "separates_copies": self._separates_copies}
-        return state | self.mark()
+        return {"sites": self._data_sets("train"), "held_out": self._held_out(), "options": self._options()}
 
-    def _data_sets(self) -> list[str]:
-        return sorted(digest for digest, _ in self._shares["train"].readers)
+    def _data_sets(self, split: str) -> list[str]:
+        return sorted(digest for digest, _ in self._shares[split].readers)
+
+    def _held_out(self) -> list[str]:
+        return self._data_sets("val") + self._data_sets("test")
+
+    def training_sets(self) -> set[str]:
+        """See :class:`DividedData`."""
+        return set(self._data_sets("train"))
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Compare the options, and say so if a run continues with other images."""
+        """Compare the options, and let the epoch begin again if a run continues with other images."""
         trainer = self.trainer
         assert trainer is not None
-        if self._follow(state_dict):
-            self.setup(trainer.state.fn.value)  # type: ignore[union-attr]
         if trainer.state.fn != "fit":
             return
         now = self._options()
         if has_unseen_replicas(trainer):  # each machine chooses its own
             del now["--data.batch_size"]
         resuming.compare(trainer, state_dict.get("options", now), now, may_change=now)
-        # A run of an earlier release keeps its division of copies, unless the strategy has its loaders already.
-        if not state_dict.get("separates_copies") and not trainer.strategy.restore_checkpoint_after_setup:
-            self._separates_copies = False
-            if any(gather(trainer, state_dict.get("sites") != self._data_sets())):
-                self._find("fit")
-        if can_compare(trainer) and state_dict.get("sites") != self._data_sets():
-            rank_zero_warn(
-                f"{self.trainer.ckpt_path} was trained on different images; training continues with the current ones;"
-                " to start a new run, use a different --name"
-            )
+        if can_compare(trainer) and state_dict.get("sites") != self._data_sets("train"):
+            holds_out_the_same = state_dict.get("held_out") == self._held_out()
+            self._history.change_rows(f"{trainer.ckpt_path} was trained on different images", holds_out_the_same)
 
 
 def _checked_policy(aa: str | None) -> str | None:

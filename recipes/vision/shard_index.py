@@ -29,12 +29,10 @@ from lightning_dopt_command import atomic
 from .._common.account import Account, partitions
 from .._common.data_sets import formats
 from .._common.data_sets.cache import Entry, fill, key_of
-from .._common.splits import split_of, split_of_path
+from .._common.splits import split_of_path
 from .._common.survey import Survey, cells_of
 from .._common.wording import listed
 from .._common.workers import Bar
-from .._earlier import images as earlier
-from .._earlier.runs import RULES
 from . import labels, reading, shard_rows
 from .images import ENTRY, hash_of
 
@@ -51,7 +49,6 @@ class Options(NamedTuple):
     check: bool = True
     needs_labels: bool = True
     has_table: bool = False
-    rules: int = RULES
     split_by: str | None = None
 
 
@@ -185,7 +182,7 @@ def _write(options: Options, entry: Entry, plain: Path) -> None:
 
 def _splits(file: Path, options: Options, about: About, rows: list[tuple[str, dict[str, str]]]) -> list[str]:
     """Judge the columns by the cells of all rows. Return the split of each row: by a column, or else the one that it has."""
-    survey = Survey(cells for _, cells in rows if options.rules > 1 and options.needs_labels)
+    survey = Survey(cells for _, cells in rows if options.needs_labels)
     inputs = next((name for name, role in about.columns.items() if role == "inputs"), "")
     fitting = [] if options.columns else list(labels.columns_among(survey.counts, labels.LABELS))
     account = Account(split_by=options.split_by)
@@ -217,15 +214,13 @@ def _place_of_copy(member: Path) -> str:
 
 def _samples(entry: Entry, plain: Path, options: Options, about: About) -> Iterator[_Sample]:
     """Take the image, the class and the split from each row, and note the rest."""
-    shared = partitions(entry.file.parts if options.rules > 1 else ())
-    is_earlier = not options.rules and formats.format_of(plain) == "tar"
-    for row in (earlier.tar_rows if is_earlier else shard_rows.rows)(plain, options.columns):
+    shared = partitions(entry.file.parts)
+    for row in shard_rows.rows(plain, options.columns):
         key = row.pop("__key__", None) or ""
         path = row.pop("__path__", None)
         row = row if path else shared | row
         image = _image_column(row, None if path else options.columns, is_of_tar=bool(key))
         label = labels.column_among(row, options.columns[1:] if options.columns else labels.LABELS)
-        split = labels.column_among(row, labels.SPLITS) if options.rules < 2 else None
         roles = {image: "inputs", label: "labels"}
         about.columns |= {name: roles.get(name) or about.columns.get(name, "unused columns") for name in row}
         if path and not image:
@@ -252,9 +247,8 @@ def _samples(entry: Entry, plain: Path, options: Options, about: About) -> Itera
             about.keys.append(key or link or "")
         elif path:
             about.keys.append(path)
-        of_column = split and split_of(str(row[split]), alone=True)
         of_key = split_of_path(key.split("/")[:-1], alone=True)
-        yield _Sample(about.rows, content or b"", name, of_column or of_key or "", {} if path else cells_of(row))
+        yield _Sample(about.rows, content or b"", name, of_key or "", {} if path else cells_of(row))
 
 
 def _image_column(row: dict[str, Any], columns: Sequence[str] | None, is_of_tar: bool) -> str | None:

@@ -82,7 +82,7 @@ def _doubts_about_training(found: Selection, labels: Collection[str]) -> list[st
 
 def _read_as_folder(folder: Folder, archives: Indexed, rules: folders.Rules) -> None:
     """Give the images of archives the classes and splits that they have when all are unpacked into one folder."""
-    depth = layouts.depth_of_root([index.about.keys for _, index in archives], rules.classes, folder.account.judges)
+    depth = layouts.depth_of_root([index.about.keys for _, index in archives], rules.classes)
     names = [name for _, index in archives for name in index.about.keys]
     others = {index.folder / place: name for _, index in archives for name, place in index.about.others.items()}
     # A table of labels lies within the data's folder, although the images may all lie deeper.

@@ -17,13 +17,10 @@ from .._common.data_sets.layouts import FIGURES
 from .._common.data_sets.repository import Repository
 from .._common.errors import InputError
 from .._common.wording import listed
-from .._earlier import images as earlier
 from .reading import is_image
 
 
-def shards_of(
-    path: str, wanted: Wanted, uses: Collection[str] | None, account: Account, began_earlier: bool = False
-) -> Selection:
+def shards_of(path: str, wanted: Wanted, uses: Collection[str] | None, account: Account) -> Selection:
     """Return the shards that a path means; none for image files.
 
     The hub gives only those for these ``uses``, such as ``train`` and ``val``. ``None`` asks for every shard.
@@ -36,15 +33,13 @@ def shards_of(
         repository = Repository(name)
         names = [file.as_posix() for file in _shards_among(map(Path, sorted(repository.files)))]
         with naming(name):
-            if began_earlier or not names:
+            if not names:
                 return hub.DataSet(name, wanted.config).select(wanted)
             about = repository.card(names, wanted.config)
             return repository.select(about, wanted if uses else everything, uses or ["train"])
     if files and not is_folder:
         root = Path(os.path.commonpath([file.parent for file in files]))
     names = list(filter(account.keeps, (file.relative_to(root).as_posix() for file in files)))
-    if began_earlier and not any(wanted):
-        return Selection(earlier.sources(root, names))
     if not uses and (wanted.config is None or not is_folder or not names):
         return Selection([Source(root / name, name, "test") for name in names])
     with naming(path):

@@ -38,7 +38,7 @@ class Tables:
 
     @cached_property
     def _images(self) -> set[str]:
-        return file_names(self._names if self._account.judges else ())
+        return file_names(self._names)
 
     @cached_property
     def _finder(self) -> Finder:
@@ -54,14 +54,13 @@ class Tables:
             *more,
             *(file for file, name in self._others.items() if is_table(name) and name.count("/") <= depth + 1),
         }
-        if self._account.judges:
-            self._others = {file: name for file, name in self._others.items() if self._account.keeps(name)}
-            near = lists.about(root) if root.is_dir() else []
-            self._beside = {*near}.intersection(beside(root) if near else ())
-            files.update(file for file in (*self._others, *near) if lists.is_list(file.name))
-            # A file such as train.parquet may be a large set of other data.
-            described = (file for file in near if suffix(file) in (".csv", ".tsv") or ABOUT_DATA.search(file.name))
-            files.update(file for file in described if is_table(file.name))
+        self._others = {file: name for file, name in self._others.items() if self._account.keeps(name)}
+        near = lists.about(root) if root.is_dir() else []
+        self._beside = {*near}.intersection(beside(root) if near else ())
+        files.update(file for file in (*self._others, *near) if lists.is_list(file.name))
+        # A file such as train.parquet may be a large set of other data.
+        described = (file for file in near if suffix(file) in (".csv", ".tsv") or ABOUT_DATA.search(file.name))
+        files.update(file for file in described if is_table(file.name))
         found = tables_among(sorted(files), self._columns, self._images) if files else []
         return [table for table in found if table.fitting or table.file in self._others]
 

@@ -10,11 +10,9 @@ from pathlib import Path
 import pytest
 from lightning.pytorch import Trainer
 
-from recipes._earlier.runs import RULES
 from recipes.llm.classify import LabeledTexts
 from recipes.llm.data import TextFolder
 from recipes.llm.finetune import TextData
-from recipes.vision.pictures import PictureFolder
 from tests.support.image_folders import write_tar
 from tests.support.layouts import MODEL, advised, image, images, sizes, texts, write
 
@@ -424,10 +422,9 @@ def test_validation_on_all_rows_of_training_is_named() -> None:
     assert "3 example(s) for validation are also trained on" in TextData("a.jsonl", val_path="b.jsonl").preview(MODEL)
 
 
-def private(path: str, rules: int = RULES, **options) -> list[int]:
+def private(path: str, **options) -> list[int]:
     data = TextData(path, **options)
     data.private = True
-    data._take(rules)
     return [len(split) for split in data._read(MODEL)]
 
 
@@ -438,7 +435,6 @@ def test_a_private_run_stops_at_a_copy_of_a_held_out_row(held_out: str) -> None:
     write(f"set/{held_out}.jsonl", [{"prompt": "q5", "completion": "b"}])
     with pytest.raises(ValueError, match=r"train\.jsonl, line 6: .*remove such rows"):
         private("set", val_fraction=0.0)
-    assert private("set", rules=1, val_fraction=0.0)[0] == 6
     write("set/train.jsonl", rows[:5])
     assert private("set", val_fraction=0.0)[0] == 5
 
@@ -455,21 +451,9 @@ def test_a_private_run_holds_out_nothing_that_it_trains_on(rows: list) -> None:
     write("b.jsonl", [{"prompt": "q7", "completion": "a"}])
     said = refusal(lambda: private("a.jsonl", context=64))
     assert "--data.val_path" in said
-    everything = sum(private("a.jsonl", rules=1, context=64))
+    everything = len(TextData("a.jsonl", context=64, val_fraction=0.0)._read(MODEL)[0])
     assert private("a.jsonl", context=64, val_fraction=float(advised(said)["val_fraction"])) == [everything, 0]
     assert private("a.jsonl", context=64, val_path="b.jsonl") == [everything, 1]
-
-
-def test_a_stored_run_is_asked_nothing() -> None:
-    for k, label in enumerate(LABELS):
-        write(f"set/{('rome', 'oslo')[k // 6]}/{label}/{k}.png", image(k))
-        write(f"docs/{('rome', 'oslo')[k // 6]}/{label}/{k}.txt", f"t{k}")
-    write("test_idx.npy", b"\x93NUMPY")
-    photos, documents = PictureFolder("set", val_fraction=0.0), LabeledTexts("docs", val_fraction=0.0)
-    for data in (photos, documents):
-        data._take(1)
-    photos.setup("fit")
-    assert photos.classes == sorted(documents._read(MODEL)[0].examples.about["labels"]) == ["oslo", "rome"]
 
 
 def test_rows_that_are_all_held_out_can_be_trained_on() -> None:

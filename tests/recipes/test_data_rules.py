@@ -1,4 +1,4 @@
-"""New runs draw the shares of ranks and keep the numbers of classes. Stored runs keep the rules that they began with."""
+"""New runs draw the shares of ranks and keep the numbers of classes. Stored runs keep their classes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ import pytest
 from lightning.pytorch import Callback
 
 from lightning_dopt import SiteStrategy
-from recipes._earlier import runs
+from lightning_dopt.export import division, export_checkpoint
+from recipes._common import classifier
+from recipes._common.history import DividedData
 from recipes.last_checkpoint import LastCheckpoint
 from recipes.llm.classify import LabeledTexts, TextClassifier
 from recipes.vision.finetune import Finetune
@@ -43,14 +45,13 @@ class Seen(Callback):
         self.labels.update(module.label_names[label] for label in batch[1])
 
 
-def fit(kind: str, place: str, run: str, steps: int, began_earlier: bool = False, **options) -> tuple[list, set]:
+def fit(kind: str, place: str, run: str, steps: int, **options) -> tuple[list, set]:
     """Return the classes, and those that this rank has trained on. A machine at a bucket has no checkpoint."""
     options |= {"batch_size": 8, "val_fraction": 0.0}
     if kind == "images":
         module, data = tiny(), PictureFolder("images.parquet", **options)
     else:
         module, data = TextClassifier("bert"), LabeledTexts("texts.parquet", **options)
-    data.began_earlier = began_earlier
     seen = Seen()
     if place == "bucket":
         trainer(SiteStrategy(Path(run).absolute(), name="a"), max_steps=steps, callbacks=[seen]).fit(module, data)
@@ -61,23 +62,23 @@ def fit(kind: str, place: str, run: str, steps: int, began_earlier: bool = False
 
 @pytest.mark.parametrize("place", ["ddp", "sharded", "bucket"])
 @pytest.mark.parametrize("kind", ["images", "texts"])
-def test_ranks_see_all_classes_unless_their_run_began_earlier(kind: str, place: str) -> None:
+def test_ranks_see_all_classes_and_a_run_keeps_their_order(kind: str, place: str) -> None:
     save_bert()
 
     def job(rank: int) -> None:
         assert fit(kind, place, "new", 2) == fit(kind, place, "new", 4) == (["dog", "cat"], {"cat", "dog"})
-        expected = ["cat", "dog"], {("cat", "dog")[rank]}
-        assert fit(kind, place, "old", 2, began_earlier=True) == fit(kind, place, "old", 4) == expected
-        with mock.patch.object(runs, "_rules_in", return_value=None):  # as if the checkpoint were chosen later
-            assert fit(kind, place, "old", 6, classes=["cat", "dog"]) == expected
+        if place == "bucket":
+            return
+        order = ["cat", "dog"]
+        assert fit(kind, place, "own", 2, classes=order)[0] == fit(kind, place, "own", 4)[0] == order
+        with mock.patch.object(classifier, "peek", return_value=None):  # as if the checkpoint were chosen later
+            assert fit(kind, place, "own", 6) == (order, {"cat", "dog"})
 
     on_ranks(job, timeout=200)
 
 
-@pytest.mark.parametrize("began_earlier", [False, True])
-def test_an_export_is_validated_on_what_its_run_has_held_out(began_earlier: bool) -> None:
+def test_an_export_is_validated_on_what_its_run_has_held_out() -> None:
     data = PictureFolder("images.parquet", batch_size=8)
-    data.began_earlier = began_earlier
     made = trainer("auto", 1, max_steps=2, callbacks=[LastCheckpoint("run")])
     made.fit(tiny(), data)
     dopt("export run/last.ckpt model")
@@ -93,16 +94,20 @@ def test_an_export_is_validated_on_what_its_run_has_held_out(began_earlier: bool
     assert list(data.splits["val"]) == held_out
 
 
-@pytest.mark.parametrize(("rules", "count"), [(1, 8), (runs.RULES, 6)])
-def test_a_machine_that_joins_follows_a_column_of_splits_only_if_the_run_does(rules: int, count: int) -> None:
-    save_bert()
-    rows = [f"{k},{k % 2},{'test' if k < 2 else 'train'}\n" for k in range(8)]
-    Path("a.csv").write_text("".join(["text,label,split\n", *rows]))
-    for steps, name in enumerate("ab", 1):
-        data = LabeledTexts("a.csv", val_fraction=0.0, batch_size=2)
-        data._take(rules if steps == 1 else runs.RULES)
-        trainer(SiteStrategy(Path("run").absolute(), name=name), 1, max_steps=steps).fit(TextClassifier("bert"), data)
-        assert data.examples_of_all == count
+@pytest.mark.parametrize(("rules", "is_marked"), [(1, True), (2, False), (None, False)])
+def test_a_hosted_run_of_other_rules_is_marked_for_its_machines_and_its_export(rules, is_marked: bool) -> None:
+    def machine(name: str, steps: int):
+        module = tiny()
+        made = trainer(SiteStrategy(Path("run").absolute(), name=name), 1, max_steps=steps)
+        made.fit(module, PictureFolder("images.parquet", batch_size=8))
+        return module
+
+    facts = DividedData.shared_facts if rules is None else lambda _: {"lightning_dopt.data_rules": rules}
+    with mock.patch.object(DividedData, "shared_facts", facts):
+        machine("a", 1)
+    assert (machine("b", 2).history.mark is not None) == is_marked
+    export_checkpoint("run", "out")
+    assert (division.NOTE in Path("out/README.md").read_text().lower()) == is_marked
 
 
 def write_texts(names: list[str], rows: int) -> None:
@@ -137,26 +142,11 @@ def test_a_slice_of_texts_spans_files(monkeypatch: pytest.MonkeyPatch, tmp_path:
     assert texts(split="train[1100:4100]", val_split="train[-1:]") == [[*range(1100, 4100)], [5999]]
 
 
-@pytest.mark.parametrize(("began_earlier", "count"), [(False, 4), (True, 8)])
-def test_a_stored_run_keeps_a_further_split_of_texts(began_earlier: bool, count: int) -> None:
-    save_bert()
-    write_texts(["train-00000-of-00001", "extra-00000-of-00001"], 8)
-    for steps in (1, 2):
-        data = LabeledTexts("set", val_fraction=0.5)
-        data.began_earlier = began_earlier and steps == 1
-        made = trainer("auto", 1, max_steps=steps, callbacks=[LastCheckpoint("run")])
-        made.fit(TextClassifier("bert"), data, ckpt_path="last")
-        assert data.examples_of_all == count
-
-
-def test_a_stored_run_of_texts_is_tested_on_what_it_has_held_out() -> None:
+def test_a_test_of_a_run_takes_another_configuration() -> None:
     save_bert()
     write_texts(["train-00000-of-00001", "extra-00000-of-00001"], 8)
     options = "--model.name bert --data.path set --data.val_fraction 0.5 --trainer.accelerator cpu"
-    with mock.patch.object(LabeledTexts, "_look_ahead", lambda data, _: setattr(data, "began_earlier", True)):
-        dopt(f"fit -c llm/classify {options} --trainer.strategy auto --trainer.max_steps 1 --name a")
-    assert sum(map(sum, scores("runs/a")["confusion_matrix"])) == 8
-
+    dopt(f"fit -c llm/classify {options} --trainer.strategy auto --trainer.max_steps 1 --name a")
     configs = {"a": {"train": "train*", "test": "extra*"}, "b": {"train": "extra*", "test": "train*"}}
     Path("set/README.md").write_bytes(hub.card(configs))
     assert sum(map(sum, scores("runs/a set --data.config b")["confusion_matrix"])) == 8

@@ -173,8 +173,9 @@ def test_a_run_of_an_earlier_release_continues_on_rows_as_they_are_read_now() ->
     export(max_steps=1)
     saved = torch.load("saves/last.ckpt")
     saved["TextData"] = {"options": saved["TextData"]["options"], "fingerprints": {0: "of stripped rows"}}
+    del saved["lightning_dopt.recipe"]
     torch.save(saved, "earlier.ckpt")
-    with pytest.warns(UserWarning, match="an old release read them"):
+    with pytest.warns(UserWarning, match="different examples.*the epoch begins again.*now held out"):
         assert finetune("base", "chats.jsonl", ckpt_path="earlier.ckpt", max_epochs=2).global_step > 1
 
 

@@ -16,7 +16,6 @@ from lightning_dopt.recipes.vision.finetune import Finetune
 from lightning_dopt.recipes.vision.pictures import PictureFolder
 from packaging.version import Version
 from PIL import Image
-from safetensors.torch import load_file
 from torch.testing import assert_close
 
 import lightning_dopt as dopt
@@ -62,8 +61,7 @@ def test_language_models(method: str, capsys) -> None:
     if method not in UNMERGED:
         assert_close(logits(transformers.AutoModelForCausalLM.from_pretrained("out")), expected)
         return
-    module.load_state_dict(load_file("out/model.safetensors"))  # the line that earlier releases have printed
-    assert_close(logits(module.model), expected)
+    assert not Path("out/model.safetensors").exists()
     if Version(transformers.__version__) >= Version("4.53"):  # earlier versions only warn of the random blocks
         with pytest.raises(ValueError, match=r"lowrank\.load"):
             transformers.AutoModelForCausalLM.from_pretrained("out")

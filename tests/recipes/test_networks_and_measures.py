@@ -97,7 +97,9 @@ SMALL = {
 @pytest.mark.parametrize("name", SMALL)
 def test_commands(name, capsys):
     words, rows = SMALL[name]
-    command(importlib.import_module(f"lightning_dopt.recipes.{name}").compare, words=[*words.split(), "--seeds=1"])
+    command(
+        importlib.import_module(f"lightning_dopt.recipes.papers.{name}").compare, words=[*words.split(), "--seeds=1"]
+    )
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) == rows + 2
     assert not {"nan", "inf"} & set(" ".join(lines).split())

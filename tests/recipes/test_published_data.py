@@ -22,7 +22,7 @@ from lightning_dopt.recipes.llm.pretrain import Pretraining
 from lightning_dopt.cli.data import data as dopt_data
 from lightning_dopt.export import export_checkpoint
 from lightning_dopt.files import FileError, read_text
-from tests.support.tiny_lm import CausalLM, TextData, finetune, logits, save_model, tokenizer, transformers
+from tests.support.tiny_lm import TextData, finetune, logits, save_model, tokenizer, transformers
 from tests.support.trainer_tools import trainer
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -213,18 +213,6 @@ def test_each_token_of_repeated_documents_is_on_exactly_one_side(copies) -> None
         sides.append(set(MODEL.tokenizer.decode(torch.cat(targets), skip_special_tokens=True)))
     assert sorted([*sides[0], *sides[1]]) == letters
     assert 8 <= len(sides[1]) <= 24
-
-
-@pytest.mark.slow
-def test_a_run_of_an_earlier_release_keeps_its_division_of_duplicates() -> None:
-    texts("a.jsonl", [f"document number {k % 9}" for k in range(18)])
-    earlier = TextData("a.jsonl", context=8)
-    earlier._separates_copies = False
-    made = trainer("auto", 1, max_steps=1, callbacks=[LastCheckpoint("saves")])
-    made.fit(CausalLM(save_model(Path("base")), lr=1e-2, samples=0), earlier)
-    for checkpoint, same in (("saves/last.ckpt", True), (None, False)):
-        module = finetune("base", "a.jsonl", data={"context": 8}, ckpt_path=checkpoint, max_steps=2, max_epochs=-1)
-        assert (module.trainer.train_dataloader.dataset.fingerprint == earlier.train.fingerprint) == same
 
 
 @pytest.mark.slow

@@ -35,7 +35,7 @@ SMALL = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL)
 def test_the_command_prints_a_table(name, capsys):
-    command(importlib.import_module(f"recipes.{name}").compare, 1, SMALL[name].split())
+    command(importlib.import_module(f"recipes.papers.{name}").compare, 1, SMALL[name].split())
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) >= 5
     assert not any("nan" in line for line in lines)

@@ -109,7 +109,6 @@ def test_the_list_names_every_program() -> None:
 
 
 def test_a_comparison_gets_its_options(capsys: pytest.CaptureFixture[str]) -> None:
-    __import__("lightning_dopt.recipes.mmd_flow")  # by its earlier name, which must not get in the way
     with pytest.raises(SystemExit, match="0"):
         main(["recipes", "run", "mmd_flow", "--help"])
     assert "--steps" in capsys.readouterr().out

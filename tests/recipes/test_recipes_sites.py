@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import importlib
 from types import SimpleNamespace
 
 import pytest
 
-from lightning_dopt.errors import RefusalError
 from recipes._common.data_sharing import PAD, Shares, on_every_rank
 from recipes._common.errors import InputError
 from tests.support.trainer_tools import on_ranks
@@ -67,11 +65,3 @@ def test_elastic_workers_read_all_their_data_in_orders_of_their_own() -> None:
     one, other = (list(Shares(place(worker, 2, world_size=1), "a", 20).training()) for worker in range(2))
     assert one != other
     assert sorted(one) == sorted(other) == list(range(20))
-
-
-@pytest.mark.parametrize("path", ["recipes.sites", "lightning_dopt.recipes.sites"])
-def test_the_earlier_path_has_the_same_classes(path):
-    earlier = importlib.import_module(path)
-    assert (earlier.InputError, earlier.Shares) == (InputError, Shares)
-    assert issubclass(InputError, RefusalError)
-    assert not earlier.has_unseen_sites(None)

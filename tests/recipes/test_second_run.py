@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
@@ -132,23 +131,6 @@ def test_the_first_step_after_a_change_has_the_new_learning_rate() -> None:
     )
     assert resumed == fresh
     assert len(fresh) == 2
-
-
-def test_a_run_of_an_earlier_release_keeps_its_division_of_copies() -> None:
-    for file in list(Path("photos").glob("*/*.png")):
-        shutil.copy(file, file.with_stem(f"{file.stem}b"))
-    earlier, now = PictureFolder("photos"), PictureFolder("photos")
-    earlier._separates_copies = False
-    earlier.began_earlier = True
-    trainer("auto", 1, max_steps=1, callbacks=[LastCheckpoint("a")]).fit(tiny(), earlier)
-    checkpoint = saved("a/last.ckpt")
-    checkpoint["PictureFolder"] = {"sites": checkpoint["PictureFolder"]["sites"]}
-    del checkpoint["lightning_dopt.recipe"]
-    torch.save(checkpoint, "a/last.ckpt")
-    now.setup("fit")
-    assert now.splits != earlier.splits
-    trainer("auto", 1, max_steps=2).fit(tiny(), now, ckpt_path="a/last.ckpt")
-    assert now.splits == earlier.splits
 
 
 def test_the_folder_of_a_run_with_versions_is_exported(capsys) -> None:

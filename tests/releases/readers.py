@@ -113,12 +113,12 @@ def job_of(name):
     return TextClassifier("../model", lr=0.01), LabeledTexts(RUNS[name], context=32, **options)
 
 
-def fit(name, resume):
+def fit(name, resume, *callbacks, steps=STEPS):
     seed_everything(0, verbose=False)
     module, data = job_of(name)
     saver = ModelCheckpoint(".", "saved", every_n_train_steps=SAVED, save_top_k=-1)
     saver.dirpath = "run"  # relative, since it is stored
-    made = trainer("ddp", max_steps=STEPS, limit_val_batches=0, callbacks=[saver])
+    made = trainer("ddp", max_steps=steps, limit_val_batches=0, callbacks=[*callbacks, saver])
     made.fit(module, data, ckpt_path="run/saved.ckpt" if resume else None)
     own = data.train_dataloader().sampler.indices.tolist()
     if name in IMAGES:
@@ -133,7 +133,7 @@ def fit(name, resume):
     }
 
 
-def train(folder, names, resume):
+def train(folder, names, resume, fit=fit):
     """Return for each rank the result of each run."""
 
     def job(rank):

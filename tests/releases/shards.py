@@ -30,13 +30,13 @@ def write_data(folder):
     write_tar(folder / "archive/set/photos.tar", {"photos/LICENSE.txt": b"free"} | members)
 
 
-def fit(resume):
+def fit(resume, *callbacks):
     seed_everything(0, verbose=False)
     module = Finetune("test_vit", pretrained=False, image_size=8, model_args=NETWORK, lr=0.01)
     data = PictureFolder("set", batch_size=4, val_fraction=0.2, cache="../cache")
     saver = ModelCheckpoint(".", "saved", every_n_train_steps=SAVED)
     saver.dirpath = "run"  # relative, since it is stored
-    made = trainer("slow_link", max_steps=STEPS, callbacks=[saver])
+    made = trainer("slow_link", max_steps=STEPS, callbacks=[*callbacks, saver])
     made.fit(module, data, ckpt_path="run/saved.ckpt" if resume else None)
     own = [data.splits["train"][index] for index in data.train_dataloader().sampler.indices.tolist()]
     return {
@@ -47,7 +47,7 @@ def fit(resume):
     }
 
 
-def train(folder, resume):
+def train(folder, resume, fit=fit):
     """Return for each rank the result of each run."""
 
     def job(rank):

@@ -65,7 +65,6 @@ class _Evaluation(DoptCLI):
         self._request = request
         self._exports = exports
         self._kind: kinds.Kind | None = None
-        self._exported: str | None = None
         self._is_short = request.model is not None and not request.has_config
         words = self._spelled_out() if self._is_short else request.words
         super().__init__(
@@ -94,7 +93,6 @@ class _Evaluation(DoptCLI):
         return ["-c", kind.recipe, "-c", json.dumps(settings, ensure_ascii=False), *request.words, "--ckpt_path=null"]
 
     def _export(self, source: str) -> tuple[dict[str, Any], kinds.Kind]:
-        self._exported = source
         try:
             name = self._exports.enter_context(models.exported(source, self._request.trust))
             kind = kinds.of_model(name)
@@ -193,10 +191,6 @@ class _Evaluation(DoptCLI):
         # The classifiers of the recipes print a better table than Lightning's.
         if command == "test" and hasattr(self.model, "test_report"):
             kwargs["verbose"] = False
-        if self._exported is not None and hasattr(self.datamodule, "follow_checkpoint"):
-            checkpoint = models.checkpoint_of(self._exported)
-            if not may_be_run(checkpoint):
-                self.datamodule.follow_checkpoint(checkpoint)
         results = getattr(self.trainer, command)(**kwargs)
         if file is not None and self.trainer.is_global_zero:
             metrics = {name.removeprefix("test/"): value for result in results for name, value in result.items()}

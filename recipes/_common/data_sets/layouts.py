@@ -23,7 +23,7 @@ HOLDER = re.compile(r"(?i)(.*[\W_])?(fold|batch|shard|chunk|(jpeg)?images|imgs?|
 _NUMBER = re.compile(r"\d+|(?<=[\W_])[a-zA-Z]$|(?<=[a-z])[A-Z]$")
 
 
-def depth_of_root(archives: Sequence[Sequence[str]], classes: Collection[str], judges: bool) -> int:
+def depth_of_root(archives: Sequence[Sequence[str]], classes: Collection[str]) -> int:
     """Count the folders around the data in archives with these images: ``tar -cf photos.tar photos`` adds one."""
     few = max(FIGURES, sum(map(len, archives)) // 10)
     # There may be millions of names, and the first archive often decides.
@@ -44,7 +44,7 @@ def depth_of_root(archives: Sequence[Sequence[str]], classes: Collection[str], j
         has_meaning = any(top in classes for top in roots) or len(set(map(split_of, roots))) > 1
         if has_meaning or outside > few:
             break
-        if len(roots) > 1 and judges and not _is_series(roots):
+        if len(roots) > 1 and not _is_series(roots):
             break  # they are judged as if they were unpacked
     return depth
 

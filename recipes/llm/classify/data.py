@@ -17,7 +17,7 @@ from lightning_dopt.data import PartitionSampler
 from lightning_dopt.files import read_text
 from lightning_dopt.lightning import rank_zero_info
 
-from ..._common.classifier import build_network
+from ..._common.classifier import build_network, has_all, stored_classes
 from ..._common.data_sets import layouts
 from ..._common.data_sharing import PAD, can_compare, gather
 from ..._common.errors import InputError
@@ -124,6 +124,11 @@ class LabeledTexts(TextData):
         self.found: set[str] = set()
         """Those that a model must know. A data set may declare more than it has examples of."""
 
+    @property
+    def has_given_classes(self) -> bool:
+        """Whether the option ``classes`` is set."""
+        return self._given is not None
+
     def _find(self, path: str, option: str, whole: bool) -> dict[str, list[Path]]:
         """Also recognize a folder for each class, and leave out a list of classes that comes with the tables."""
         documents = {}
@@ -136,8 +141,7 @@ class LabeledTexts(TextData):
             if whole:
                 return {"train": found}
             return files.splits(path, found)
-        if self._account.judges:
-            documents = self._judged(files.root_of(path), documents)
+        documents = self._judged(files.root_of(path), documents)
         whole = whole or all(split != "train" for split, _ in documents.values())
         splits: dict[str, list[Path]] = {}
         for file, (split, label) in documents.items():
@@ -199,6 +203,9 @@ class LabeledTexts(TextData):
                 self.classes = self._as_declared() or self.classes
         else:
             self._agree(trains=stage == "fit")
+            stored = stored_classes(self, stage)
+            if self._given is None and stored and has_all(stored, self.found):
+                self.classes = stored
             rank_zero_info(f"{len(self.classes)} classes: {listed(self.classes, 20)}")
         build_network(self.trainer, self, stage)
 
@@ -228,7 +235,7 @@ class LabeledTexts(TextData):
     def _as_declared(self) -> list[str]:
         """Return the classes as the files number them. Their tokens may come from the cache, so each is opened for that."""
         orders = []
-        for file in () if self.began_earlier else self._files:
+        for file in self._files:
             if files.format_of(file) in ("parquet", "arrow"):
                 columns = LabeledColumns(self.columns.names)
                 columns.partitions = self.columns.partitions

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -15,6 +15,7 @@ from torchmetrics.classification import MulticlassAccuracy, MulticlassF1Score
 
 from lightning_dopt import export
 from lightning_dopt.callbacks import LowRank
+from lightning_dopt.export import division
 from lightning_dopt.lowrank.saved import refuse_adapters
 from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.strategies import PipelineStrategy
@@ -95,6 +96,7 @@ class TextClassifier(Classifier):
         self.tokenization = self.without_weights(name)
         self.tokenizer = self.tokenization.tokenizer
         self._files = causal_lm.tokenizer_files(self.name)
+        self.history.mark = division.of_export(self.name)
         self.bf16 = Bfloat16(bf16)
         self._about: dict[str, Any] | None = None
 
@@ -130,6 +132,17 @@ class TextClassifier(Classifier):
             classes = [name for name in classes if name in data.found]  # other classes would replace its head
         if len(classes) > 1:  # otherwise a checkpoint has them
             on_every_rank(self.trainer, lambda: self._build(classes))
+
+    def classes_in(self, checkpoint: Mapping[str, Any]) -> list[str]:
+        """See :class:`Classifier`."""
+        return list(map(label_name, checkpoint.get(_RUN, {}).get("classes", ())))
+
+    def reorder_classes(self, classes: list[str]) -> None:
+        """See :class:`Classifier`."""
+        super().reorder_classes(classes)
+        self.model.config.id2label = dict(enumerate(classes))
+        self.model.config.label2id = {label: k for k, label in enumerate(classes)}
+        self._about = None
 
     def on_fit_start(self) -> None:
         """Choose the precision, now that a checkpoint has been loaded."""
@@ -214,10 +227,11 @@ class TextClassifier(Classifier):
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Take the classes of the checkpoint; refuse to resume a run of another model, other options or other classes."""
         trainer, saved = self._trainer, checkpoint.get(_RUN)
-        if saved is not None and list(map(label_name, saved["classes"])) != self.label_names:
+        self.follow_order(checkpoint)
+        if saved is not None and self.classes_in(checkpoint) != self.label_names:
             if trainer is not None and (trainer.state.fn == "fit" or trainer.strategy.restore_checkpoint_after_setup):
                 raise another_run(trainer, f"the classes {saved['classes']}, not {self.label_names}")
-            self._build(list(map(label_name, saved["classes"])))
+            self._build(self.classes_in(checkpoint))
         runs.refuse_other_checkpoint(trainer, saved, self._run() if saved else {})
         super().on_load_checkpoint(checkpoint)
         LowRank.restore(self, checkpoint)

@@ -32,11 +32,11 @@ from ..._common.data_sets.choice import Wanted
 from ..._common.data_sharing import PAD, Shares, gather, on_every_rank
 from ..._common.data_weights import DataWeights, Reader
 from ..._common.errors import InputError
+from ..._common.history import DividedData
 from ..._common.resuming import another_run, compare
 from ..._common.splits import NO_TEST_SPLIT, split_of, split_of_path
 from ..._common.survey import Marks
 from ..._common.wording import listed
-from ..._earlier.runs import VersionedData
 from . import cache, files, parallel, preview, private_data, rows, sources
 from .copies import Copies
 from .dataset import Split, collate
@@ -50,11 +50,9 @@ from .stored import Examples
 EXAMPLE = Path(__file__).with_name("chats.jsonl")
 """Model-written chats about this package."""
 CONTEXT = 1024
-_READER = 5
-"""The version of the reader. Raise it when the same files may give other tokens: earlier runs then continue with a warning."""
 
 
-class TextData(VersionedData):
+class TextData(DividedData):
     """Reads and tokenizes files for a :class:`CausalLM`.
 
     Ranks with equal data divide it; a rank with other data reads all of its own. An epoch ends when every rank has read its
@@ -140,20 +138,14 @@ class TextData(VersionedData):
         self.private = False
         """Whether the Trainer has the callback ``DifferentialPrivacy``."""
         self.encoding = codec_name(encoding)
-        self._separates_copies = True
-        """Whether copies of held-out text are cut out of training. Runs of earlier releases continue without that."""
         self.tokens_per_example = 1.0
         """The mean number of tokens with a loss in the training examples of all ranks."""
         self.has_chats = False
         """After ``setup``: whether any rank has chats."""
-        self._choose_files()
-
-    def _choose_files(self) -> None:
-        self._account = Account(self.rules > 1, self.split_by, self._wanted.split)
-        self._rules_of_files = self.rules
+        self._account = Account(self.split_by, self._wanted.split)
         self._doubts: list[str] = []
-        """Are refused once it is known that the run is a new one."""
-        found = sources.choose(self._paths, self.val_path, self._wanted, self._kept, self.began_earlier)
+        """Are refused when the files are read for training."""
+        found = sources.choose(self._paths, self.val_path, self._wanted, self._kept)
         self._account.inner = found.inner
         self._files = self._without_unrelated(found.train)
         self._val_files = found.val
@@ -175,7 +167,7 @@ class TextData(VersionedData):
         for file, name in names.items():
             # Each path of a list may be one partition.
             folders = [root.name] * (len(self._paths) > 1) + name.split("/")[:-1]
-            self.columns.partitions[file] = partitions(folders if self._account.judges else ())
+            self.columns.partitions[file] = partitions(folders)
         return {use: [file for file in own if self._account.keeps(names[file])] for use, own in found.items()}
 
     def _find(self, path: str, option: str, whole: bool) -> dict[str, list[Path]]:
@@ -228,7 +220,7 @@ class TextData(VersionedData):
     @override
     def setup(self, stage: str) -> None:
         """Tokenize the files, and agree with the other ranks on who reads what. Collective."""
-        self._look_ahead(stage)
+        self._look_at_run(stage)
         assert self.trainer is not None
         module: Any = self.trainer.lightning_module
         callbacks: list[Any] = self.trainer.callbacks  # type: ignore[attr-defined]
@@ -257,7 +249,7 @@ class TextData(VersionedData):
             privacy.private_validation |= any(gather(self.trainer, not has_own_files))
         else:
             self._declare()
-        self._shares = Shares(self.trainer, self.train.fingerprint, len(self._rows), at_random=not self.began_earlier)
+        self._shares = Shares(self.trainer, self.train.fingerprint, len(self._rows), at_random=True)
         self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
         self._shares.training()  # refuses too little data
         self._compare_ranks()
@@ -282,10 +274,10 @@ class TextData(VersionedData):
         is_named = self.test_path is not None
         has_config = paths == self._paths or hub.name_in(paths[0])
         config = self._wanted.config if has_config else None
-        found = sources.for_testing(paths, config, self._kept, is_named, self.began_earlier and not is_named)
+        found = sources.for_testing(paths, config, self._kept, is_named)
         division = self._divided(found.train, found.val, found.left_out)
         # The options of training say nothing about the splits of other files.
-        other = Account(self.rules > 1, "none" if self.split_by == "none" else None, split="train")
+        other = Account("none" if self.split_by == "none" else None, split="train")
         division.judge(self.path, other if is_named else self._account)
         is_named |= all(split_of(Path(path).stem) == "test" and Path(path).is_file() for path in paths)
         use = next(filter(division.files_for, ("test", "val")), "train") if is_named else "test"
@@ -327,6 +319,19 @@ class TextData(VersionedData):
             readers = [str(k) for k, rank in enumerate(ranks) if rank["fingerprint"] == fingerprint]
             rank_zero_info(f"rank {', '.join(readers)}: {line}")
 
+    @override
+    def training_sets(self) -> set[str]:
+        """A test has not read the training data, and does so here unless it has files of its own."""
+        assert self.trainer is not None
+        if self.trainer.state.fn != "test":
+            return set(self._fingerprints.values())
+        if self.test_path is None and not self.private:
+            module: Any = self.trainer.lightning_module
+            with suppress(InputError):  # a new run would be refused
+                train, _ = on_every_rank(self.trainer, lambda: self._read(module.tokenization))
+                return set(gather(self.trainer, train.fingerprint))
+        return set()
+
     @property
     def examples_of_all(self) -> int:
         """After ``setup``: the number of distinct training examples on all ranks."""
@@ -344,11 +349,6 @@ class TextData(VersionedData):
         self._context = self.context or min(CONTEXT, limit or CONTEXT)
 
     def _read(self, model: Tokenization) -> tuple[Split, Split]:
-        if self._rules_of_files != self.rules:
-            described = self._files
-            self._choose_files()
-            if self._files != described:
-                rank_zero_info("this run began with an earlier release, so it keeps the files that it was trained on")
         self._choose_context(model)
         division = self._division()
         examples = self._examples(self._files, model, self.path, division, "train")
@@ -385,11 +385,9 @@ class TextData(VersionedData):
     def _training(self, division: Division, doubts: Counter[str]) -> Reader:
         """Judge the columns, and return a reader of the records that are not held out. It counts their copies as doubts."""
         survey = division.judge(self.path, self._account)
-        read: Reader = partial(division.records, "train")
-        if self._account.judges:
-            advice = "give each split a file or a folder of its own, or name it in a column 'split'"
-            self._account.refuse_unread(division.unread_lists(self._paths, survey), advice)
-            read = division.training(doubts)
+        advice = "give each split a file or a folder of its own, or name it in a column 'split'"
+        self._account.refuse_unread(division.unread_lists(self._paths, survey), advice)
+        read: Reader = division.training(doubts)
         holds_out = division.uses or division.files["test"]
         if holds_out and not self._account.faults and not any(any(read(file)) for file in self._files):
             raise InputError(f"{self.path}: all rows are held out; to train on them, pass --data.split all")
@@ -421,7 +419,7 @@ class TextData(VersionedData):
         """Divide examples into training and validation, such that no copy of a held-out text is trained on."""
         held_out = self._held_out(examples)
         copies = Copies(examples)
-        if self.private and self._account.judges:
+        if self.private:
             private_data.refuse_overlap(examples, copies, held_out)
         if copies.count and held_out.any():
             note = f"{copies.count:,} document(s) are duplicates"
@@ -430,7 +428,7 @@ class TextData(VersionedData):
             passages = copies.of(originals)
             trained = ~originals & (passages.counts < examples.targets)
             # In a private run no example may depend on the content of another.
-            if self._separates_copies and not self.private and originals.any() and trained.any():
+            if not self.private and originals.any() and trained.any():
                 cut = int(passages.counts[~originals].sum())
                 self._overlap.append(f"{note}; {cut:,} of their tokens are not trained on, since validation has them")
                 return Split(examples, _indices(trained), passages), Split(examples, _indices(originals))
@@ -477,7 +475,7 @@ class TextData(VersionedData):
             examples = cache.temporary(write)
         else:
             compared = [file for own in division.files.values() for file in own] if trains else chosen
-            options = [model.identity(), *self._reading(compared), use, self.rules > 1, self.split_by, self._wanted]
+            options = [model.identity(), *self._reading(compared), use, self.split_by, self._wanted]
             options.append([[split_of_path(file.parts[-2:]) for file in own] for own in division.files.values()])
             if weights is not None:
                 options.append(weights.fingerprint)
@@ -517,8 +515,7 @@ class TextData(VersionedData):
         """Choose examples by their hashes, so that equal ones are on one side, and ranks agree without a seed."""
         distinct = candidates.unique()
         count = min(math.ceil(self.val_fraction * len(distinct)), self.max_val)
-        by_prompts = self.rules > 1 and not self.private
-        return torch.isin(examples.digests, examples.of_prompts(distinct, count) if by_prompts else distinct[:count])
+        return torch.isin(examples.digests, distinct[:count] if self.private else examples.of_prompts(distinct, count))
 
     # ------------------------------------------------------------------ reports
 
@@ -643,17 +640,11 @@ class TextData(VersionedData):
         options = {"context": self._context, "batch_size": self.batch_size, "seed": self.seed}
         if self.packing:
             options["packing"] = True
-        return {
-            "options": options,
-            "fingerprints": self._fingerprints,
-            "reader": _READER,
-            "separates_copies": self._separates_copies,
-            **self.mark(),
-        }
+        return {"options": options, "fingerprints": self._fingerprints}
 
     @override
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Refuse to continue a run with other data.
+        """Refuse to continue a run with other data. If the package has changed the examples, the epoch begins again.
 
         Raises:
             InputError: an option or the examples differ.
@@ -663,22 +654,14 @@ class TextData(VersionedData):
             return
         before, now = ({"packing": False} | state["options"] for state in (state_dict, self.state_dict()))
         compare(trainer, *({f"--data.{name}": options[name] for name in before} for options in (before, now)))
-        if self._follow(state_dict):
-            self.setup("fit")
-        # A run of an earlier release keeps its division of duplicates, unless the strategy has its loaders already.
-        if not state_dict.get("separates_copies") and not trainer.strategy.restore_checkpoint_after_setup:
-            self._separates_copies = False
-            if state_dict["fingerprints"] != self._fingerprints:
-                self.setup("fit")
-        for replica, fingerprint in state_dict["fingerprints"].items():
-            if self._fingerprints.get(replica, fingerprint) == fingerprint:
-                continue
-            if state_dict.get("reader") == _READER:
-                raise another_run(trainer, f"other training examples on rank {replica}")
-            rank_zero_warn(
-                f"{trainer.ckpt_path} was trained on different tokens on rank {replica}: the files changed, or an old release "
-                "read them differently; training continues with the current ones, and may validate on examples that it has seen"
-            )
+        stored = state_dict["fingerprints"]
+        changed = [replica for replica in stored if self._fingerprints.get(replica, stored[replica]) != stored[replica]]
+        if not changed:
+            return
+        # The user can restore changed files, but neither the rules of the reader nor the package's example chats.
+        if not state_dict.get("other_rules") and self._paths != [str(EXAMPLE)]:
+            raise another_run(trainer, f"other training examples on rank {changed[0]}")
+        self._history.change_rows(f"{trainer.ckpt_path} was trained on different examples")
 
 
 def _sizes_and_times(chosen: list[Path]) -> dict[Path, tuple[int, int]]:

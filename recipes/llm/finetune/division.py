@@ -52,7 +52,7 @@ class Division:
     def judge(self, source: str, account: Account) -> Survey:
         """Read all rows for training, and find the columns of splits by their values."""
         survey = Survey()
-        for file in self.files["train"] if account.judges else ():
+        for file in self.files["train"]:
             with suppress(ColumnsError):  # it is raised again if the file is needed
                 next(self.read(file, survey.add), None)  # no row is admitted
         self.present = list(survey.counts)

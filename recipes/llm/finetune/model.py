@@ -13,6 +13,7 @@ from typing_extensions import override
 
 from lightning_dopt import export
 from lightning_dopt.callbacks import LowRank
+from lightning_dopt.export import division
 from lightning_dopt.lightning import Callback, ModelParallelStrategy, pytorch  # type: ignore[attr-defined]
 from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.strategies import PipelineStrategy
@@ -23,7 +24,6 @@ from ..._common.data_sharing import has_unseen_replicas
 from ..._common.errors import InputError
 from ..._common.length import WholeRun
 from ..._common.loss_log import log_loss
-from ..._common.rates import planned_factor, rate_factor
 from ..precision import Bfloat16
 from . import memory, packing, pretrained, runs, speeds
 from .data import TextData
@@ -131,6 +131,7 @@ class CausalLM(WholeRun):
         if split:
             self.stage_loader = StageLoader(self, ignore_weights or (), memory_gb)
         self.model = self._load(attention, ignore_weights or ())
+        self.history.mark = division.of_export(self.name)
         self.max_context = self.tokenization.max_context
         self._files = pretrained.processor_files(self.name, self.model.config) + causal_lm.tokenizer_files(self.name)
         config = self.model.config.get_text_config()
@@ -372,15 +373,8 @@ class CausalLM(WholeRun):
     @override
     def configure_optimizers(self) -> Any:
         """Return AdamW, or SGD for a strategy without gradients, with a warm-up and a linear decay."""
-        trainer = self.trainer
-        default_lr = 1e-3 * rate_factor(trainer) if self.lora else 1e-4
-
-        def factor_of_earlier_release() -> float:
-            if self.lora and not self.lr:
-                return planned_factor(trainer)
-            return 1.0
-
-        return runs.optimizer(self, self.lr, default_lr, self.weight_decay, self.warmup, factor_of_earlier_release)
+        default_lr = 1e-3 if self.lora else 1e-4
+        return runs.optimizer(self, self.lr, default_lr, self.weight_decay, self.warmup)
 
     @property
     def _data(self) -> TextData:
@@ -404,8 +398,7 @@ class CausalLM(WholeRun):
     @override
     def on_fit_end(self) -> None:
         """Generate on rank 0, when a pipeline has made the model whole again."""
-        has_trained = self.trainer.global_step > 0  # `dopt tune` takes no step
-        if self.samples and self._is_whole_at_end and self.trainer.is_global_zero and has_trained:
+        if self.samples and self._is_whole_at_end and self.trainer.is_global_zero and self.trainer.global_step > 0:
             device = self.model.device
             self.model.to(self.trainer.strategy.root_device)
             self._print_samples()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -67,14 +66,7 @@ def parameter_groups(module: nn.Module, weight_decay: float) -> list[dict[str, A
     return [group for group in groups if group["params"]]
 
 
-def optimizer(
-    module: Any,
-    lr: float | None,
-    default_lr: float,
-    weight_decay: float,
-    warmup: float,
-    lr_factor: Callable[[], float] = lambda: 1.0,
-) -> dict[str, Any]:
+def optimizer(module: Any, lr: float | None, default_lr: float, weight_decay: float, warmup: float) -> dict[str, Any]:
     """Return AdamW, or SGD for a strategy without gradients, with a warm-up and a linear decay.
 
     Args:
@@ -83,7 +75,6 @@ def optimizer(
         default_lr: The highest learning rate of AdamW otherwise. SGD takes a hundredth of it.
         weight_decay: Weight decay of matrices.
         warmup: The share of the steps in which the learning rate rises.
-        lr_factor: Returns a further factor on the learning rate.
     """
     groups = parameter_groups(module, weight_decay)
     steps = module.trainer.estimated_stepping_batches
@@ -93,7 +84,7 @@ def optimizer(
     else:
         made = torch.optim.AdamW(groups, lr=lr or default_lr)
     # A function, unlike another callable, is not saved: a run that is extended takes the new number of steps.
-    schedule = torch.optim.lr_scheduler.LambdaLR(made, lambda step: _rise_and_fall(step, steps, warmup) * lr_factor())
+    schedule = torch.optim.lr_scheduler.LambdaLR(made, lambda step: _rise_and_fall(step, steps, warmup))
     return {"optimizer": made, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
 
@@ -146,7 +137,7 @@ def refuse_other_checkpoint(trainer: Any, saved: RunIdentity | None, now: RunIde
 def _difference(run: RunIdentity, other: RunIdentity) -> str:
     """Say how a run differs from another; folders with equal weights may have different names."""
     for name, expected in other["options"].items():
-        value = run["options"].get(name)  # an option that an earlier release lacked was at its default
+        value = run["options"].get(name)  # an option that is missing was at its default
         if value != expected:
             return f"--model.{name} {value}, not {expected}".replace("None", "at its default")
     if run["pretrained"] == other["pretrained"]:

@@ -30,9 +30,7 @@ class SourceFiles:
     """See :attr:`Selection.inner`."""
 
 
-def choose(
-    paths: list[str], val_path: files.Paths | None, wanted: Wanted, find: Find, began_earlier: bool
-) -> SourceFiles:
+def choose(paths: list[str], val_path: files.Paths | None, wanted: Wanted, find: Find) -> SourceFiles:
     """Find or download the files that these options of :class:`TextData` name.
 
     Raises:
@@ -43,7 +41,7 @@ def choose(
     if name := hub.name_in(", ".join(paths)):
         found = _download(name, wanted, with_validation=val_path is None)
     else:
-        found = _local(paths, "--data.path", wanted, find, began_earlier)
+        found = _local(paths, "--data.path", wanted, find)
     if not found.train:
         raise InputError(f"--data.path={', '.join(paths)}: no split is left for training; set --data.split")
     if val_path is None:
@@ -51,12 +49,12 @@ def choose(
     return _with_validation(found, val_path, find)
 
 
-def _local(paths: list[str], option: str, wanted: Wanted, find: Find, began_earlier: bool) -> SourceFiles:
+def _local(paths: list[str], option: str, wanted: Wanted, find: Find) -> SourceFiles:
     takes_all = wanted == Wanted(split="all")
     if any(wanted) and not takes_all and len(paths) > 1:
         raise InputError("--data.config, --data.split and --data.val_split choose within one --data.path, not a list")
     found = _find_all(find, paths, option, whole=any(wanted))
-    keeps_files = takes_all or len(paths) > 1 or (began_earlier and not any(wanted))
+    keeps_files = takes_all or len(paths) > 1
     if not keeps_files and (selection := shards.local(paths[0], found.train + found.val + found.left_out, wanted)):
         splits = shards.files_of(selection)
         return SourceFiles(splits["train"], splits["val"], splits["test"], inner=selection.inner)
@@ -66,7 +64,7 @@ def _local(paths: list[str], option: str, wanted: Wanted, find: Find, began_earl
     return found
 
 
-def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool, began_earlier: bool) -> SourceFiles:
+def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool) -> SourceFiles:
     """Return the files to test on as those that are ``left_out``, and those whose rows may have a test split as ``train``.
 
     Args:
@@ -75,7 +73,6 @@ def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool
         find: Sorts the files of a path into splits.
         is_named: The user has named these paths for the test. Without a test split, they stand for their validation split,
             or else for all their files.
-        began_earlier: The run has found its splits by their names alone.
     """
     if name := hub.name_in(", ".join(paths)):
         data_set = shards.OnHub(name, config)
@@ -84,7 +81,7 @@ def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool
                 chosen = shards.files_of(data_set.select(Wanted(config, splits[0]), ["train"]))["train"]
                 return SourceFiles(**{"train": [], use: chosen})
         return SourceFiles([])
-    return _local(paths, "--data.test_path" if is_named else "--data.path", Wanted(config), find, began_earlier)
+    return _local(paths, "--data.test_path" if is_named else "--data.path", Wanted(config), find)
 
 
 def _download(name: str, wanted: Wanted, with_validation: bool) -> SourceFiles:

@@ -1,0 +1,130 @@
+"""Continue a run on rows that have changed, and tell whether its model may have seen those that are now held out."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from lightning_dopt import export
+from lightning_dopt.checkpoints.format import FORMAT
+from lightning_dopt.checkpoints.rank_files import RankFiles
+from lightning_dopt.checkpoints.resume import restart_epoch
+from lightning_dopt.export import division
+from lightning_dopt.lightning import LightningDataModule, LightningModule, ModelCheckpoint, pytorch, rank_zero_warn
+from lightning_dopt.strategies.link import has_other_machines
+
+from .data_sharing import has_unseen_replicas
+
+METRIC = "may_have_seen_held_out"
+"""Is logged as 1 with the scores of a model that has the mark of :mod:`lightning_dopt.export.division`."""
+
+
+class History:
+    """The mark of a module's model, and the restart of its epoch after a change of the rows."""
+
+    def __init__(self) -> None:
+        self.mark: division.Mark = None
+        self.rows_have_changed = False
+        """Whether this fit resumes on other rows, until training starts."""
+        self._is_of_run = False
+        self._has_warned = False
+
+    def join(self, mark: division.Mark) -> None:
+        """Take the mark of a hosted run. A machine's own checkpoint cannot remove it."""
+        self.mark = mark
+        self._is_of_run = mark is not None
+
+    def load(self, checkpoint: Mapping[str, Any]) -> None:
+        """Take the mark of a checkpoint."""
+        if not self._is_of_run:
+            self.mark = checkpoint.get(export.KEY, {}).get("card", {}).get(division.MARK)
+
+    def settle(self, trainer: Any) -> None:
+        """Remove a mark that the data shows to be void. Any other stays for good once the model trains on. Collective."""
+        data = trainer.datamodule
+        if not self.mark:
+            return
+        if isinstance(data, DividedData) and not has_unseen_replicas(trainer) and {*self.mark} <= data.training_sets():
+            self.mark = None
+        elif trainer.state.fn == "fit":
+            self.mark = []
+
+    def change_rows(self, cause: str, holds_out_the_same: bool = False) -> None:
+        """Note that this fit resumes on other rows than its checkpoint was trained on, and say what follows."""
+        self.rows_have_changed = True
+        if not holds_out_the_same:
+            self.mark = []
+        line = (
+            f"{cause}; training continues with the current ones: the epoch begins again, and the best score is cleared"
+        )
+        if self.mark is not None:
+            line += f"; {division.NOTE}"
+            self._has_warned = True
+        rank_zero_warn(f"{line}; to start a new run, use a different --name")
+
+    def restart(self, trainer: Any) -> None:
+        """Begin the epoch again, and clear the best scores. Call this in the module's ``on_train_start``."""
+        self.rows_have_changed = False
+        if isinstance(trainer.strategy, RankFiles):
+            trainer.strategy.restart_epoch()
+        else:
+            restart_epoch(trainer)
+        for callback in trainer.callbacks:
+            if isinstance(callback, ModelCheckpoint):
+                callback.best_model_score = None
+                callback.best_k_models = {}
+                callback.kth_best_model_path = ""
+            elif isinstance(callback, pytorch.callbacks.EarlyStopping):
+                callback.best_score = torch.tensor(math.inf if callback.mode == "min" else -math.inf)
+                callback.wait_count = 0
+
+    def report(self, module: LightningModule, prefix: str) -> None:
+        """Log the mark next to the scores of a validation or a test, and explain it once. Collective."""
+        self.settle(module.trainer)
+        if self.mark is None:
+            return
+        module.log(f"{prefix}/{METRIC}", 1.0, sync_dist=True, batch_size=1)
+        if not self._has_warned:
+            self._has_warned = True
+            rank_zero_warn(division.NOTE)
+
+
+class DividedData(LightningDataModule):
+    """A data module that holds rows out by itself. Its module has a :class:`History`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.facts_of_run: dict[str, Any] | None = None
+        """The facts of the hosted run that this fit joins."""
+
+    def training_sets(self) -> set[str]:
+        """After ``setup``: return the hash of each distinct training set of the ranks; none if unknown. Collective."""
+        raise NotImplementedError
+
+    @property
+    def _history(self) -> History:
+        module: Any = self.trainer and self.trainer.lightning_module
+        return getattr(module, "history", None) or History()
+
+    def _look_at_run(self, stage: str) -> None:
+        """Read the facts of a hosted run, which a machine may join without a checkpoint. Collective."""
+        trainer: Any = self.trainer
+        self.facts_of_run = None
+        if stage != "fit" or trainer is None or trainer.datamodule is not self:
+            return
+        # A subclass may keep the entry out of its facts, and its new runs would then count as those of other rules.
+        if division.RECIPE in self.shared_facts():
+            self.facts_of_run = trainer.strategy.stored_facts()
+        if self.facts_of_run is not None:
+            self._history.join(division.of_hosted_run(self.facts_of_run))
+
+    def shared_facts(self) -> dict[str, Any]:
+        """Return the mark for a new hosted run. A machine that joins repeats the run's entries, which never change."""
+        if self.trainer is None or not has_other_machines(self.trainer):
+            return {}
+        if self.facts_of_run is None:
+            return {division.RECIPE: {"format": FORMAT, division.MARK: self._history.mark}}
+        return {name: value for name, value in self.facts_of_run.items() if name.startswith("lightning_dopt.")}
