@@ -501,8 +501,8 @@ def test_the_reader_of_bytes_trains_on_held_out_files_only_in_a_resumed_run(name
     assert windows(name.format("train")) == {b"traint"}
     resumed = Trainer(accelerator="cpu", logger=False)
     resumed.ckpt_path = "last.ckpt"
-    with pytest.warns(UserWarning, match="also trains on"):
-        assert b"testte" in windows(trainer=resumed)
+    with pytest.raises(ValueError, match="would also train on"):
+        windows(trainer=resumed)
 
 
 def test_copies_of_held_out_images_are_not_trained_on() -> None:
