@@ -76,7 +76,6 @@ plugins:
         guides/launchers.md: guides/clusters.md
         guides/long_runs.md: guides/host_and_join.md#runs-that-last-for-days
         guides/many_machines.md: guides/host_and_join.md#more-than-two-machines
-        guides/planner.md: guides/choose.md
         guides/rented_machine.md: guides/connecting.md#use-a-rented-machine
         guides/second_server.md: guides/add_to_project.md
         guides/trackers.md: guides/watch.md#compare-runs
@@ -111,7 +110,6 @@ plugins:
         measurements/model_parallel.md: measurements/papers.md#clapping
         measurements/other_learning.md: claims.md
         measurements/other_loops.md: guides/other_loops.md
-        measurements/planner.md: reference/api_other.md#the-planner
         measurements/port.md: guides/connecting.md
         measurements/privacy.md: measurements/index.md#stored-results
         measurements/recipes.md: reference/recipes.md
@@ -159,7 +157,6 @@ plugins:
         reference/hosted_scripts.md: guides/hosted_scripts.md
         reference/lowrank.md: methods/lowrank.md
         reference/other_loops.md: guides/other_loops.md
-        reference/planner.md: reference/api_other.md#the-planner
         reference/plans.md: reference/api_methods.md#plans
         reference/port.md: guides/connecting.md
         reference/privacy.md: guides/privacy.md

@@ -1,4 +1,4 @@
-"""Training of networks with binary weights. See :mod:`lightning_dopt.contrib.binary`."""
+"""Binary networks. See :mod:`lightning_dopt.contrib.binary`."""
 
 from lightning_dopt.contrib.binary import *  # noqa: F403
 from lightning_dopt.contrib.binary import __all__ as __all__

@@ -1,4 +1,4 @@
-"""Inference with models on several ranks. See :mod:`lightning_dopt.contrib.inference`."""
+"""Inference on several ranks over slow links. See :mod:`lightning_dopt.contrib.inference`."""
 
 from lightning_dopt.contrib.inference import *  # noqa: F403
 from lightning_dopt.contrib.inference import __all__ as __all__

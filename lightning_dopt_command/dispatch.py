@@ -43,8 +43,6 @@ train on any machines, through one encrypted port or a bucket
 
 look before you train
   dopt data -c RECIPE --data.path PATH         what it would train on: splits, columns or classes, examples
-  dopt tune -c FILE.yaml                       which method to take: measures links and steps, trains nothing
-  dopt tune -n N --parameters 7B --mbit 20     the same from numbers
   dopt list [GROUP | --all]                    methods with their papers, topologies, codecs and other components
   dopt describe METHOD [--OPTION VALUE ...]    options, communication, bytes and memory of a method
   dopt simulate METHOD -n N --mbit 20 --ms 25  bytes and time, compared to an all-reduce in every step

@@ -24,7 +24,6 @@ FIRST = {
     "slow_link": "for machines that are far apart or unreliable: local steps, then small messages",
     "fast_gossip": "for many machines: each averages with one neighbor at a time, in eight bits",
     "pooled": "behind a slow link, if each machine has classes of its own",
-    "planned": "measures links and steps, and chooses the method",
     "sharded": "for a model that does not fit on one device; behind slow links qsdp or pipeline",
     "s3://bucket/run": "for machines that share only a bucket or a folder",
 }

@@ -8,7 +8,6 @@ COMMANDS = (
     "describe",
     "simulate",
     "topology",
-    "tune",
     "audit",
     "workers",
     "report",

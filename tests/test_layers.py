@@ -11,7 +11,6 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
-from lightning_dopt._earlier import table
 
 import lightning_dopt
 from lightning_dopt.comm import hosting, plain
@@ -21,11 +20,11 @@ PACKAGE = Path(lightning_dopt.__file__).parent
 FOLDERS = """
 callbacks checkpoints cli combine comm comparison compress contrib corrections data engine export files flat lightning loops lowrank
 optim outer plans pretrained privacy processes sites strategies sync topology
-_earlier _utils
+migrations _utils
 """
 LAYERS = """
 _deferred errors _utils/checks _utils/docstrings _utils/names _utils/patch _utils/part _utils/identity
-checkpoints/format _earlier _utils/random
+checkpoints/format _utils/random
 _utils/tensors _utils/probe _utils/later _utils/memory _utils files tools
 comm topology sync flat compress optim outer sync/apply combine sync/transport
 sync/ladder sync/short_rounds corrections sync/checks sync/two_levels plan sync/elastic_checks plans
@@ -35,17 +34,21 @@ checkpoints processes strategies/base strategies/replica
 strategies/gossip strategies/compression strategies/local_updates strategies/slow_link strategies/link strategies/lockstep
 strategies/machine strategies/restarts
 families export strategies/__init__ loops
-privacy contrib callbacks comparison/spread cli/report_page comparison recipes cli _earlier/removed hosted __init__
+privacy contrib callbacks comparison/spread cli/report_page comparison recipes migrations cli hosted short_names __init__
 """
 ORDER = LAYERS.split()
+SHORT_NAMES = (
+    "asynchronous bilevel binary elastic experts federated forecast inference messages pipeline sharded zeroth_order"
+)
 EXTENSIONS = {
     "hosted runs": """hosted sites strategies/machine strategies/sites strategies/restarts comm/relayed checkpoints/foreign
         processes/launcher processes/hosted_nodes processes/pauses""",
     "split models": "strategies/pipeline strategies/sharded strategies/sequence_parallel strategies/local_learning",
-    "tools": "cli comparison export engine/forecast strategies/planned pretrained callbacks tools recipes",
+    "tools": "cli comparison export engine/forecast pretrained callbacks tools recipes",
     "other research": "strategies/asynchronous strategies/elastic strategies/bilevel strategies/zeroth_order privacy contrib",
     "other loops": "loops",
-    "lists of names": "__init__ strategies/__init__ _earlier/removed",
+    "migrations": "migrations",
+    "lists of names": f"__init__ strategies/__init__ {SHORT_NAMES}",
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
 CEILINGS = {
@@ -62,18 +65,20 @@ CEILINGS = {
 ALL_LINES = 108_045
 """The 105,990 lines of 0.7.0, and 2,055 for 0.8.0."""
 CORE_CALLBACKS = {("callbacks", f"low_rank{part}") for part in ("", "_checks", "_files", "_start")}
-_FAMILIES = "asynchronous bilevel elastic local_learning pipeline planned sequence_parallel sharded sites zeroth_order"
+_FAMILIES = "asynchronous bilevel elastic local_learning pipeline sequence_parallel sharded sites zeroth_order"
 FAMILIES = _FAMILIES.split()
 BETWEEN_FAMILIES = {
     ("local_learning", "pipeline"),  # cuts a network as a pipeline does
     ("pipeline", "local_learning"),  # lets its stages learn on their own
     ("sites", "sharded"),  # a site may shard its replica
 }
-RUNTIMES = ("runtime", "split", "experts", "planner")
+RUNTIMES = ("runtime", "split", "experts")
 EXCEPTIONS = {
     ("sync/checks", "plan"),  # only for annotations
     ("sync/two_levels", "plan"),  # likewise
 }
+DOORS = {("checkpoints", "format"), ("sites", "stored")}
+"""The files through which stored data reach the migrations. They import these only for an earlier format."""
 PRIVATE_USERS = Path(__file__).with_name("private_names.txt")
 """The files that use private names of other libraries. Remove lines; for a new use, take a file that is listed."""
 
@@ -115,12 +120,18 @@ def place(parts: Parts) -> str:
     """The entry of :data:`LAYERS` that a path within the package belongs to."""
     if family(parts):
         return "families"
+    if "/".join(parts) in SHORT_NAMES.split():
+        return "short_names"
     two = "/".join([*parts, "__init__"][:2])
     return two if two in ORDER else (*parts, "__init__")[0]
 
 
 def family(parts: Parts) -> str | None:
     return parts[1] if parts[:1] == ("strategies",) and parts[1:2] and parts[1] in FAMILIES else None
+
+
+def is_door(here: Parts, there: Parts) -> bool:
+    return here in DOORS and there[:1] == ("migrations",)
 
 
 def is_runtime(parts: Parts) -> bool:
@@ -139,7 +150,9 @@ def test_imports_point_down() -> None:
     assert not [
         (here, there)
         for here, there in imports()
-        if ORDER.index(place(there)) > ORDER.index(place(here)) and (place(here), place(there)) not in EXCEPTIONS
+        if ORDER.index(place(there)) > ORDER.index(place(here))
+        and (place(here), place(there)) not in EXCEPTIONS
+        and not is_door(here, there)
     ]
 
 
@@ -196,7 +209,8 @@ def text():
 
 
 def test_the_core_imports_no_extension() -> None:
-    assert not [(here, there) for here, there in imports() if is_core(here) and not is_core(there)]
+    outside = [(here, there) for here, there in imports() if is_core(here) and not is_core(there)]
+    assert not [pair for pair in outside if not is_door(*pair)]
     hosted = re.compile(r"from lightning_dopt_command(\.| import .*)(hosted|overview|relay|slow|store)\b")
     files = [PACKAGE.joinpath(*parts).with_suffix(".py") for parts in trees() if is_core(parts)]
     assert not [file for file in files if hosted.search(file.read_text())]
@@ -213,7 +227,12 @@ def test_a_launched_process_refuses_to_unpickle_without_the_code_of_hosted_runs(
 
 def test_only_lists_of_names_and_commands_import_contrib() -> None:
     users = {here for here, there in imports() if there[:1] == ("contrib",) and here[0] not in ("contrib", "cli")}
-    assert users <= {("__init__",), ("strategies", "__init__"), ("callbacks", "__init__")}
+    assert users <= {
+        ("__init__",),
+        ("strategies", "__init__"),
+        ("callbacks", "__init__"),
+        *((name,) for name in SHORT_NAMES.split()),
+    }
 
 
 def test_no_runtime_imports_lightning_or_a_strategy() -> None:
@@ -237,10 +256,30 @@ def test_one_file_knows_where_lightning_comes_from() -> None:
     assert found == {"lightning/__init__", "cli/training"}
 
 
-def test_earlier_paths_hide_no_file_and_the_package_uses_none() -> None:
-    earlier = {tuple(path.split(".")) for path in table.ALIASES}
-    assert not earlier & {parts[:-1] if parts[-1] == "__init__" else parts for parts in trees()}
-    assert not [(here, there) for here, there in imports() if there in earlier]
+def test_only_readers_of_stored_data_import_the_migrations() -> None:
+    users = {here for here, there in imports() if there[:1] == ("migrations",) and here[0] != "migrations"}
+    assert users == DOORS | {("__init__",), ("cli", "names")}  # these two read pickles and saved configurations
+
+
+def compares_a_release(node: ast.AST) -> bool:
+    """Whether a comparison has our format or our version, or the entry of a stored state that names one."""
+    if not isinstance(node, ast.Compare):
+        return False
+    return any(
+        getattr(part, "id", None) in ("FORMAT", "RELEASE", "__version__")
+        or getattr(part, "attr", None) in ("FORMAT", "release", "is_of_earlier_release")
+        or getattr(part, "value", None) in ("format", "first_format")
+        for part in ast.walk(node)
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_no_module_that_trains_compares_a_format_or_a_release() -> None:
+    found = {parts for parts, tree in trees().items() if any(map(compares_a_release, ast.walk(tree)))}
+    assert {parts for parts in found if parts[0] != "migrations"} == DOORS
+    recipes = PACKAGE.with_name("recipes").rglob("*.py")
+    assert not [file for file in recipes if any(map(compares_a_release, ast.walk(ast.parse(file.read_text("utf-8")))))]
 
 
 def test_tests_do_not_import_other_test_files() -> None:

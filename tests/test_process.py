@@ -12,7 +12,7 @@ import pytest
 from tests.support.repository import ROOT
 from tests.support.versions import SHARDS
 
-AT_IMPORT = {"saving.pl_load", "_CheckpointConnector._select_ckpt_path"}
+AT_IMPORT = {"torch.load", "saving.pl_load", "_CheckpointConnector._select_ckpt_path"}
 AFTER_FITS = AT_IMPORT | {
     "_CheckpointConnector.resume_start",
     "_AcceleratorConnector._check_config_and_set_final_flags",

@@ -46,6 +46,5 @@ BENCHMARKS = {
     "fine_tuning": Benchmark("benchmarks.fine_tuning", "fine_tuning", (*_WITH_THE_RULE, "rounds"), queue=1),
     "payoff": Benchmark("benchmarks.hosted.payoff", queue=1),
     "different_data": Benchmark("benchmarks.hosted.different_data", "different_data", ("slow_link",), queue=1),
-    "planner": Benchmark("benchmarks.strategies.planned.choice --recipes llm", "planned", ("slow_link",), queue=1),
     "stopwatch": Benchmark("benchmarks.stopwatch", "stopwatch", _WITH_THE_RULE, queue=None),
 }

@@ -117,7 +117,6 @@ STRATEGIES: dict[str, Row] = {
     "demo": Row("demo", {"k": 4, "chunk": 16}),
     "one_bit_adam": Row("one_bit_adam", {"dense_steps": 2}),
     "dion": Row("dion", {"rank": 2}),
-    "planned": Row("planned", _VIRTUAL_CLOCK | {"step_seconds": 0.01}),
     "async_gossip": Row("async_gossip", module=_small_steps, by_timing=0.01, alone=True),
     "a2cid2": Row("a2cid2", module=_small_steps, by_timing=0.01, alone=True),
     "dadao": Row("dadao", module=_small_steps, by_timing=0.5, alone=True),

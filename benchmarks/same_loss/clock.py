@@ -10,8 +10,9 @@ from benchmarks.same_loss.jobs import MACHINES
 from lightning_dopt.compress import Phases
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.engine.forecast import Shapes, forecast
-from lightning_dopt.strategies.planned.planner.evidence import BACKWARD
 
+BACKWARD = 2 / 3
+"""Share of the backward pass in a step: it has twice the operations of the forward pass."""
 BUCKETS = 8
 """Gradients travel in so many equal parts, as those of a large model do."""
 _STEPS = 16

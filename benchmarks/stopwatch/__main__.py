@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 
 from benchmarks import tables
-from benchmarks.stopwatch import cells, forecasts, report
+from benchmarks.stopwatch import cells, report
 from benchmarks.stopwatch.jobs import JOBS
 from benchmarks.support import ranks, whole_runs
 
@@ -46,7 +46,6 @@ def main() -> None:
             if fit.result is None:
                 whole_runs.keep(cells.RESULTS, {fit.key: measure(fit)})
                 print(f"{fit.key}: {fit.result}", flush=True)
-        forecasts.store(job)
     report.figure().savefig(report.IMAGE, dpi=130)
     tables.write()
 

@@ -6,11 +6,10 @@ from functools import partial
 from typing import Any
 
 from benchmarks import tables
-from benchmarks.stopwatch import cells, forecasts
+from benchmarks.stopwatch import cells
 from benchmarks.stopwatch.cells import ADVISED, DDP, LINKS, Cell
 from benchmarks.stopwatch.fit import ACCUMULATED, ALONE, ALONE_WITH_RULE, HOOK, Method
 from benchmarks.stopwatch.jobs import JOBS
-from benchmarks.support import whole_runs
 
 COMMAND = "python -m benchmarks.stopwatch"
 HARDWARE = "two emulated machines, each with one core of an AMD EPYC (Zen 5)"
@@ -57,20 +56,6 @@ def times(job: str) -> tables.Table:
 resnet = partial(times, "resnet")
 minilm = partial(times, "minilm")
 llama = partial(times, "llama")
-
-
-def planned() -> tables.Table:
-    """The planner's choice, and its forecasts as multiples of the measured seconds."""
-    results = whole_runs.read(cells.RESULTS)
-    body = []
-    for job in JOBS:
-        for link in LINKS:
-            if forecast := results.get(forecasts.key(job, link)):
-                measured = {name: cells.cell(job, Method(name), link) for name in forecasts.METHODS}
-                ratios = [cell and f"{forecast[name] / cell.seconds:.2f}" for name, cell in measured.items()]
-                body.append([JOBS[job].title, link, f"`{forecast['choice']}`", *ratios])
-    columns = ["job", "link", "choice", *(f"`{name}`" for name in forecasts.METHODS)]
-    return tables.Table(columns, body, COMMAND, HARDWARE, "against the times above")
 
 
 def figure() -> Any:

@@ -60,7 +60,7 @@ def difference(stored: Any, value: Any, place: str) -> str | None:
         found = next(filter(None, (difference(a, b, f"{place}[{k}]") for k, (a, b) in pairs)), None)
     elif stored == identity(value):
         found = None
-    # A text of format 0 or 1 has only what repr shows, such as the path of a file instead of its content.
+    # An identity that was parsed from a text has only what repr shows, such as the path of a file instead of its content.
     return None if found is None or stored == parsed(described(value)) else found
 
 

@@ -67,13 +67,6 @@ def validation_seconds(trainer: Trainer) -> float | None:
     return getattr(trainer, "_val_check_time_interval", None)
 
 
-def save_intervals(saver: Any) -> tuple[int, float]:
-    """The steps and the seconds between two saves of a ``ModelCheckpoint``; 0 where it does not count them."""
-    interval = saver._train_time_interval
-    seconds = interval.total_seconds() if interval else 0.0
-    return saver._every_n_train_steps, seconds
-
-
 def begin_pass(trainer: Trainer) -> None:
     """Start a pass over the training loaders."""
     iter(_combined(trainer))

@@ -83,7 +83,7 @@ class OwnPaths:
         return any(PurePath(path).is_relative_to(own) for own in self._folders.values())
 
     def places(self, path: Any) -> list[str]:
-        """Return the paths at which this rank may have its part of a checkpoint. Earlier releases used that of rank 0."""
+        """Return the paths at which this rank may have its part of a checkpoint: its own, and that of rank 0."""
         moved = [_moved(str(path), theirs, mine) for theirs, mine in self._bases]
         found = dict.fromkeys([self.here(path), str(path), *filter(None, moved)])
         return [place for place in found if place == self.here(path) or _may_look(place)]

@@ -34,7 +34,7 @@ import fsspec
 import torch
 
 from lightning_dopt.checkpoints import whole_files
-from lightning_dopt.checkpoints.format import FORMAT
+from lightning_dopt.checkpoints.format import FORMAT, refuse_newer
 from lightning_dopt.errors import RefusalError
 
 TAG = re.compile(r"step=\d+-[0-9a-f]{8}")
@@ -66,7 +66,7 @@ def file(path: str | os.PathLike[str], tag: str, rank: int, size: int) -> str:
 
 
 def candidates(path: str | os.PathLike[str], tag: str, rank: int, size: int) -> list[str]:
-    """The paths at which a reader looks for the file of one replica: the present one, and that of earlier releases."""
+    """The paths at which a reader looks for the file of one replica: with either suffix that such files have."""
     present = file(resolve(path), tag, rank, size)
     return [present, present.removesuffix(_SUFFIX) + ".ckpt"]
 
@@ -175,8 +175,7 @@ def same_format(path: Any, entry: dict[str, Any]) -> Iterator[None]:
     Raises:
         ValueError: the format is newer than this version, or an entry is missing.
     """
-    if entry.get("format", FORMAT) > FORMAT:
-        raise RefusalError(f"{path} was written by a newer lightning_dopt: update this one to resume from it")
+    refuse_newer(entry.get("format", FORMAT), str(path))
     try:
         yield
     except KeyError as error:

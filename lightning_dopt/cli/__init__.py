@@ -19,7 +19,6 @@ from lightning_dopt.cli.report import report
 from lightning_dopt.cli.simulate import simulate, spread
 from lightning_dopt.cli.topology import show_topology
 from lightning_dopt.cli.training import DoptCLI, train
-from lightning_dopt.cli.tune import tune
 from lightning_dopt.cli.values import check_words
 from lightning_dopt.cli.watch import watch
 from lightning_dopt.cli.workers import workers_command
@@ -40,10 +39,9 @@ _TEXTS: dict[str, Callable[[Sequence[str]], str]] = {
     "report": report,
     "simulate": simulate,
     "topology": show_topology,
-    "tune": tune,
     "watch": watch,
 }
-_LOADS_MODELS_OR_DATA = (audit_method, chat, data, export, tune)
+_LOADS_MODELS_OR_DATA = (audit_method, chat, data, export)
 """Commands that give the user's files to other libraries, which refuse them with a plain ``ValueError`` or ``TypeError``."""
 
 

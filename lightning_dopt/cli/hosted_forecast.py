@@ -1,4 +1,4 @@
-"""``--store host`` of ``dopt simulate`` and ``dopt tune``: the rounds and the speed of machines that join a host."""
+"""``--store host`` of ``dopt simulate``: the rounds and the speed of machines that join a host."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from lightning_dopt_command.units import as_bytes, as_seconds, model_size
 
 TRIPS = 4
 """Round trips between the send of a change and its result, besides the transfers."""
-COUNTS = (2, 4, 8, 16, 32, 64)
 _CAVEAT = "speed-up: at the loss of one machine, by a curve that was fitted to small models"
 
 
@@ -61,15 +60,6 @@ class HostedForecast:
         }
         table = [f"{name:<22}{value:>16}" for name, value in rows.items()]
         return "\n".join([self._head(f"{machines} machines, {steps} steps"), "", *table, "", *self._advice()])
-
-    def tune(self) -> str:
-        """Compare numbers of machines. A hosted run chooses its rounds itself."""
-        lines = [self._head("steps"), "", f"{'machines':>8}{'round':>8}{'download':>12}{'speed-up':>14}"]
-        for machines in sorted({*COUNTS, self._given.n, self._capacity()}):
-            run = self._of(machines)
-            download = as_bytes(FRAGMENTS * run.quarter.down)
-            lines.append(f"{machines:>8}{FRAGMENTS * run.rung.interval:>8}{download:>12}{run.speedup:>14.1f}")
-        return "\n".join([*lines, "", *self._advice()])
 
     def _of(self, machines: int, lines: Lines | None = None) -> RunForecast:
         return traffic.forecast(lines or self._lines, machines, self._weights, self._step_seconds)

@@ -1,4 +1,4 @@
-"""``--model_name`` of ``dopt simulate`` and ``dopt tune``: a language model from its configuration, and what a run of it needs."""
+"""``--model_name`` of ``dopt simulate``: a language model from its configuration, and what a run of it needs."""
 
 from __future__ import annotations
 

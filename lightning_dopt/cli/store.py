@@ -1,4 +1,4 @@
-"""``--store`` of ``dopt simulate`` and ``dopt tune``: time and bill of sites that share only a bucket or a host."""
+"""``--store`` of ``dopt simulate``: time and bill of sites that share only a bucket or a host."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from lightning_dopt import plans
 from lightning_dopt.cli.hosted_forecast import HostedForecast
 from lightning_dopt.engine.forecast import Shapes
 from lightning_dopt.plan import Plan
@@ -16,10 +15,7 @@ from lightning_dopt_command.units import as_bytes, as_seconds, model_size
 
 SERVICE_SECONDS = 0.03
 """Assumed time that a store takes for a request."""
-WAITING = 0.1
-"""Part of its time that a site may wait in the plan that ``dopt tune`` chooses."""
 HOST = "host"
-ROUNDS = (8, 16, 32, 64, 128, 256, 512, 1024)
 
 
 def add_store(parser: Any) -> None:
@@ -57,26 +53,6 @@ def simulate_store(plan: Plan, shapes: Shapes, given: Any) -> str:
         "  per day": f"${cost.bill(prices) * day:,.2f}",
     }
     return "\n".join([_head(shapes, given), "", *(f"{name:<22}{value:>16}" for name, value in rows.items())])
-
-
-def tune_store(shapes: Shapes, given: Any) -> str:
-    """Choose the shortest rounds of ``slow_link`` at which sites hardly wait: short rounds learn more per step."""
-    _check(given)
-    if given.store == HOST:
-        return HostedForecast(shapes, given, _step_seconds(given)).tune()
-    prices, lines = (
-        _prices(given),
-        [_head(shapes, given), "", f"{'sync_every':>10}{'time':>14}{'waiting':>10}{'bill':>14}"],
-    )
-    costs = {n: _forecast(plans.slow_link(n), shapes, given) for n in ROUNDS if n == ROUNDS[0] or 8 * n <= given.steps}
-    for n, cost in costs.items():
-        bill = f"${cost.bill(prices):,.2f}"
-        lines.append(f"{n:>10}{as_seconds(cost.seconds):>14}{cost.stall_s / cost.seconds:>10.0%}{bill:>14}")
-    fastest = min(cost.seconds for cost in costs.values())
-    chosen = next(n for n, cost in costs.items() if cost.seconds <= (1 + WAITING) * fastest)
-    plan = f"--trainer.strategy URL --trainer.strategy.plan slow_link --trainer.strategy.plan.sync_every {chosen}"
-    why = f"the shortest rounds within {WAITING:.0%} of the best time; longer ones lower the bill, and learn less per step"
-    return "\n".join([*lines, "", f"use sync_every={chosen}: {why}", f"  {plan}"])
 
 
 def _check(given: Any) -> None:

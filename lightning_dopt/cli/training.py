@@ -68,8 +68,6 @@ class LightningParser(OneLine, LightningArgumentParser):
 class DoptCLI(LightningCLI):
     """Lightning's command line that reports bad input without a traceback, and says how far a fit is and how it has ended."""
 
-    _reports = True
-    """Whether a fit is a run, with progress and last lines."""
     _words: Sequence[str] = ()
     """The arguments as they were typed; none if they were given as a mapping."""
     _allows_changes = False
@@ -173,7 +171,7 @@ class DoptCLI(LightningCLI):
 
     def instantiate_trainer(self, **kwargs: Any) -> Trainer:
         """See ``LightningCLI``; a fit gets :class:`Progress`, unless the user has chosen a progress bar or none."""
-        if self.subcommand != "fit" or not self._reports:
+        if self.subcommand != "fit":
             return super().instantiate_trainer(**kwargs)
         if self.config_init["fit"].get("trainer.enable_model_summary") is None:  # the first line counts the weights
             kwargs.setdefault("enable_model_summary", False)
@@ -202,9 +200,6 @@ class DoptCLI(LightningCLI):
         trainer: Any = self.trainer
         if not isinstance(trainer.strategy, BaseStrategy):  # ours check this themselves
             refuse_hosted_run(type(trainer.strategy).__name__)
-        if not self._reports:
-            trainer.fit(**kwargs)
-            return
         hide_hints_about(self.model, self._words)
         if self._is_own_command:
             self._prepare_resume()

@@ -27,13 +27,13 @@ ALIASED_VALUES = 100_000
 """Values that all aliases of a YAML file stand for; a text counts once more for each 100 characters."""
 
 RANKS = 262_144
-"""World size in ``dopt simulate``, ``describe`` and ``tune``."""
+"""World size in ``dopt simulate`` and ``describe``."""
 
 STEPS = 10**12
-"""Optimizer steps in ``dopt simulate``, ``describe`` and ``tune``."""
+"""Optimizer steps in ``dopt simulate`` and ``describe``."""
 
 PARAMETERS = 10**15
-"""Parameters of the model in ``dopt simulate``, ``describe`` and ``tune``."""
+"""Parameters of the model in ``dopt simulate`` and ``describe``."""
 
 FORECAST_EVENTS = 100_000_000
 """Steps and messages of single ranks that ``dopt simulate`` and ``describe`` follow for a method without a closed form."""

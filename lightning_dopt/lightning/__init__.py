@@ -31,7 +31,6 @@ if TYPE_CHECKING or PACKAGE == "lightning":
     from lightning.pytorch.utilities.combined_loader import CombinedLoader
     from lightning.pytorch.utilities.data import _update_dataloader as update_dataloader
     from lightning.pytorch.utilities.exceptions import SIGTERMException
-    from lightning.pytorch.utilities.exceptions import _TunerExitException as TunerExit
     from lightning.pytorch.utilities.model_helpers import is_overridden
 else:
     import lightning_fabric as fabric
@@ -41,7 +40,6 @@ else:
     from pytorch_lightning.utilities.combined_loader import CombinedLoader
     from pytorch_lightning.utilities.data import _update_dataloader as update_dataloader
     from pytorch_lightning.utilities.exceptions import SIGTERMException
-    from pytorch_lightning.utilities.exceptions import _TunerExitException as TunerExit
     from pytorch_lightning.utilities.model_helpers import is_overridden
 
 
@@ -137,7 +135,6 @@ __all__ = [
     "Trainer",
     "TrainerFn",
     "TrainerStatus",
-    "TunerExit",
     "fabric",
     "is_overridden",
     "move_data_to_device",

@@ -27,7 +27,6 @@ from lightning_dopt.strategies.elastic.diloco import ElasticDiLoCoStrategy
 from lightning_dopt.strategies.gossip import GossipStrategy, WeightedGossipStrategy
 from lightning_dopt.strategies.local_updates import DiLoCoStrategy, LocalSGDStrategy, LoFiStrategy
 from lightning_dopt.strategies.pipeline import PipelineStrategy
-from lightning_dopt.strategies.planned import PlannedStrategy
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sequence_parallel.strategy import SequenceParallelStrategy
 from lightning_dopt.strategies.sharded import ShardedStrategy, folders
@@ -58,7 +57,6 @@ __all__ = [
     "LocalSGDStrategy",
     "OneBitAdamStrategy",
     "PipelineStrategy",
-    "PlannedStrategy",
     "PooledStrategy",
     "ReplicaStrategy",
     "SequenceParallelStrategy",
@@ -106,7 +104,6 @@ _TABLE = {
     "demo": _Entry(DeMoStrategy),
     "one_bit_adam": _Entry(OneBitAdamStrategy),
     "dion": _Entry(DionStrategy),
-    "planned": _Entry(PlannedStrategy, "measures links and steps, and trains with the method that fits them"),
     "async_gossip": _Entry(
         AsyncGossipStrategy, "pairs of ranks average in the background while each trains at its own speed"
     ),

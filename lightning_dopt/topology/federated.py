@@ -37,8 +37,6 @@ class Sample(Topology):
     directed = True
     agrees = one_result = True
 
-    all_first: bool = False  # also for pickles without it
-
     def __init__(self, fraction: float = 1.0, counts: Counts = None, seed: int = 0, *, all_first: bool = False) -> None:
         self.fraction = check_float("Sample", "fraction", fraction, 0.0, 1.0, open_low=True)
         self._weigh(None, counts)

@@ -91,7 +91,7 @@ def test_a_configuration_at_the_limits(tmp_path):
     ("line", "said"),
     [
         ("simulate diloco -n 1e9", "-n=1000000000: at most 262,144 ranks"),
-        ("tune -n 1e9", "at most 262,144 ranks"),
+        ("simulate diloco -n 1e9", "at most 262,144 ranks"),
         ("describe diloco --steps 1e15", "at most 1,000,000,000,000 steps"),
         ("simulate qsr --lr 0.01 --steps 1e9", "has no closed form, .* use at most about [0-9,]+ --steps"),
         ("simulate gossip --topology random_regular -n 100000", r"at most 16,384 ranks with RandomRegular"),
@@ -114,7 +114,6 @@ def test_a_run_beyond_a_limit(line, said, tmp_path):
     [
         ("simulate diloco --sync_every 100 -n 100000 --steps 1e9", r"bytes per rank +800 TB +79,999 TB"),
         ("describe gossip --topology ring -n 100000", "80 MB per step, 80 GB in the whole run"),
-        ("tune -n 100000 --mbit 20", "diloco"),
     ],
 )
 def test_a_large_run_is_answered(line, said, tmp_path):

@@ -1,4 +1,4 @@
-"""``dopt simulate`` and ``dopt tune`` for a model that is known by its configuration, and for sites."""
+"""``dopt simulate`` for a model that is known by its configuration, and for sites."""
 
 import json
 import re
@@ -6,7 +6,6 @@ import re
 import pytest
 
 from lightning_dopt.cli.simulate import simulate
-from lightning_dopt.cli.tune import tune
 from lightning_dopt_command.errors import BadInputError
 from tests.support.repository import ROOT
 
@@ -37,12 +36,10 @@ def test_a_billion_weights_fit_where_ddp_fits_and_wait_for_under_a_tenth_of_the_
     forecast = simulate(["slow_link", *words])
     quoted = re.search(r"^memory of a rank[^`]+", (ROOT / "docs/guides/choose.md").read_text(), re.MULTILINE)[0]
     assert set(quoted.splitlines()) <= set(forecast.splitlines()), forecast
-    for text in (forecast, tune(words)):
-        assert figure(text, "\n  DDP") == 12.36
-        assert figure(text, "with offloading") < 1.1 * 12.36 < 24 < figure(text, "without offloading")
-        assert "it fits with offload='auto'" in text
-        assert figure(text, "share of the run") < 10
-        assert "left out: slow_link" not in text
+    assert figure(forecast, "\n  DDP") == 12.36
+    assert figure(forecast, "with offloading") < 1.1 * 12.36 < 24 < figure(forecast, "without offloading")
+    assert "it fits with offload='auto'" in forecast
+    assert figure(forecast, "share of the run") < 10
     adapters = simulate(["slow_link", *words, "--lora", "8", "--quantize", "4", "--steps", "8"])
     assert adapters.startswith("5,636,096 parameters")
     assert 1.1 < figure(adapters, "\n  DDP") < 1.2

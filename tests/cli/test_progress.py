@@ -135,7 +135,7 @@ def test_a_stopped_run_prints_the_command_that_finishes_it(do, status, how, save
     ("strategy", "sent"),
     [
         ("ddp", "~1.06 kB"),  # 4 steps of 66 floats
-        *((name, r"[\d.]+ k?B") for name in ("diloco_notebook", "sharded", "async_gossip", "zeroth_order", "planned")),
+        *((name, r"[\d.]+ k?B") for name in ("diloco_notebook", "sharded", "async_gossip", "zeroth_order")),
     ],
 )
 def test_each_kind_of_strategy_ends_with_its_bytes(strategy, sent, tmp_path):
@@ -179,14 +179,6 @@ def test_a_first_run_of_a_recipe_on_one_rank_has_no_advice(chosen, monkeypatch):
         warnings.simplefilter("always")
         cli.main(shlex.split(f"fit -c vision/diloco --trainer.devices 1 --trainer.max_steps 2 {chosen}"))
     assert any("there is one rank" in str(warning.message) for warning in caught) == bool(chosen)
-
-
-@pytest.mark.slow
-def test_tuning_is_no_run(tmp_path):
-    Path("run.yaml").write_text(f"model: {__name__}.Task\ntrainer: {{accelerator: cpu, devices: 2, max_steps: 40}}")
-    text = run([*DOPT, "tune", "-c", "run.yaml"], tmp_path)
-    assert "planned.yaml" in text
-    assert not re.search("^(Finished|Stopped|Nothing)", text, re.MULTILINE)
 
 
 @pytest.mark.slow

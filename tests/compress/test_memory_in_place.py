@@ -46,7 +46,7 @@ def test_decoding_with_weight_minus_one_subtracts_what_receivers_decode(c: Compr
     assert torch.equal(-fast, c.decode(payload, x.shape, dtype, 5) - x)
 
 
-def state_after(codec: Memory, peers: dopt.topology.Topology, what: str, apply: dopt.apply.Apply) -> list[Tensor]:
+def state_after(codec: Memory, peers: dopt.topology.Topology, what: str, apply: dopt.sync.apply.Apply) -> list[Tensor]:
     """Parameters and memory of four workers after some steps."""
     target = torch.randn(4, 40, 30, generator=torch.Generator().manual_seed(0))
 

@@ -45,7 +45,6 @@ REFUSED = {
     "compressed steps": {"would move the masked elements": "masked_rows"},
     "pooled": {"would move the masked elements": "masked_rows"},
     "fast_gossip": {"would move the masked elements": "masked_rows"},
-    "planned": {"needs automatic optimization": _OWN_STEPS},
     "dion": {"would move the masked elements": "masked_rows"},
     "elastic": {"a hook has written": "weights_in_fit_start weights_in_train_start weights_on_one_rank"},
     "demo": {"would move the masked elements": "masked_rows"},

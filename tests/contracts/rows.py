@@ -153,7 +153,7 @@ def logs(run: Run) -> LightningModule:
 
     module = Logs()
     made = run.fit(module)
-    own = ("comm", "consensus", "pipeline", "planned")
+    own = ("comm", "consensus", "pipeline")
     run.seen["logged"] = sorted(name for name in made.callback_metrics if not name.startswith(own))
     return module
 

@@ -255,7 +255,6 @@ SUBJECTS = {EXACT: Subject("compressed_ddp", options={"codec": dopt.Identity()},
         # The virtual link takes every run to a low rank at the same step.
         Subject("adaptive_ddp", options={"link": dopt.Link(mbit=0.001), "link_step_seconds": 0.1}),
         Subject("lo_fi"),
-        Subject("planned", "planned", {"link": dopt.Link(1.0, 50.0), "step_seconds": 0.1, "steps": 10_000}),
         Subject("demo", _STEPS, {"k": 4, "chunk": 4}),
         Subject("efficient_adam", "compressed steps"),
         Subject("distributed_lion", _STEPS),

@@ -2,12 +2,12 @@
 
 import math
 import os
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
 import torch
 from lightning.pytorch.callbacks import LambdaCallback
-from lightning_dopt._earlier.rules import Rules
 
 import lightning_dopt as dopt
 from benchmarks.gpu import advised
@@ -16,6 +16,7 @@ from lightning_dopt.compress import Adaptive
 from lightning_dopt.engine.convoy import Convoy
 from tests.support.device_tools import DEVICE, MARKS, device_ranks, faults
 from tests.support.trainer_tools import flat
+from tests.support.whole_messages import whole_gradients
 
 pytestmark = MARKS
 CODECS = {"eight bits": dopt.Int8(), "rank 4": dopt.LowRank(4, 1.0, bits=4), "adaptive": Adaptive()}
@@ -128,7 +129,7 @@ def test_convoys_leave_during_backward_and_change_no_bit(device, codec, servers,
 
 def early_messages(place, in_shares):
     module = Uneven()
-    with knowing(0), mock.patch.object(dopt.Engine, "rules", Rules(gradients_in_shares=in_shares)):
+    with knowing(0), nullcontext() if in_shares else whole_gradients():
         fit(place, "rank 4", module, 3, devices=2)
     return module.early[-1]
 

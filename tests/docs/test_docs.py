@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 import yaml
 from lightning.pytorch.strategies import StrategyRegistry
-from lightning_dopt._earlier import table
 
 import lightning_dopt
 import lightning_dopt_command
@@ -24,7 +23,6 @@ from lightning_dopt.strategies.bilevel import runtime as bilevel
 from lightning_dopt.strategies.pipeline import runtime as pipeline
 from lightning_dopt.strategies.sharded import runtime as sharded
 from lightning_dopt.strategies.zeroth_order import runtime as zeroth_order
-from tests.releases.names import NOT_PUBLIC
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -33,7 +31,7 @@ README = ROOT / "README.md"
 LAUNCHERS = ROOT / "recipes" / "clusters" / "README.md"
 READMES = [
     LAUNCHERS,
-    *(ROOT / name / "README.md" for name in ("recipes", "tests/contracts", "lightning_dopt/_earlier")),
+    *(ROOT / name / "README.md" for name in ("recipes", "tests/contracts")),
 ]
 SHOWN = [path for page in PAGES for path, _ in hooks.DOCSTRING.findall(page.read_text())]
 """The modules with docstrings that are sections of the site."""
@@ -272,7 +270,8 @@ def test_every_public_package_is_in_the_reference() -> None:
         for name in re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE)
     }
     packages = [f"lightning_dopt.{path.parent.name}" for path in ROOT.glob("lightning_dopt/[a-z]*/__init__.py")]
-    packages += [f"lightning_dopt.{present}" for short, present in table.PACKAGES.items() if short not in NOT_PUBLIC]
+    short_names = "".join(file.read_text() for file in ROOT.glob("lightning_dopt/[a-z]*.py"))
+    packages += re.findall(r"^from (\S+) import \*", short_names, re.MULTILINE)
     public = {name for name in packages if getattr(importlib.import_module(name), "__all__", None)}
     assert public - shown == {"lightning_dopt.cli", "lightning_dopt.lightning"}
 
@@ -287,7 +286,7 @@ def test_the_reference_has_the_help_of_every_command() -> None:
 def test_the_site_lists_the_options_of_recipes_and_all_strategies() -> None:
     assert "--model.lora_alpha" in hooks.on_page_markdown((DOCS / "guides" / "finetune_llm.md").read_text())
     names = re.findall(r"^\| `(\w+)` \|", hooks.on_page_markdown(hooks.STRATEGIES), re.MULTILINE)
-    assert {"slow_link", "pooled", "planned", "fedavg"} <= set(names)
+    assert {"slow_link", "pooled", "fedavg"} <= set(names)
     assert "ddp" not in names
 
 

@@ -1,21 +1,22 @@
 """M machines of G ranks equal M single ranks with G times the batch, and send what those would."""
 
 import copy
-import warnings
 from unittest import mock
 
 import pytest
 import torch
-from lightning_dopt._earlier.rules import Rules
 
 import lightning_dopt as dopt
 from lightning_dopt import Plan, Simulation, Sync, plans
 from lightning_dopt.comm import lockstep
 from lightning_dopt.engine.codec_ladder import CODECS, CodecLadder
 from lightning_dopt.engine.forecast import forecast
+from lightning_dopt.engine.shared_factors import SharedFactorsChannel
+from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.topology import Hierarchical, OnePeerExponential, Ring
 from tests.support.device_plans import PARTS, accepted, plan_of, world_size
 from tests.support.published_plans import MADE
+from tests.support.whole_messages import whole_gossip, whole_gradients
 
 DEVICES, STEPS = 2, 7
 SHAPES = {"body.weight": (48, 40), "body.bias": (48,), "head.weight": (16, 48)}
@@ -55,7 +56,9 @@ def leaving(run, ranks):
 
 
 def has_gradients_in_shares(run):
-    return "gradients_in_shares" in run.engines[0].state_dict()
+    engine = run.engines[0]
+    channels = [lane.channel for runners in engine.gradients for each in runners for lane in each.runner.lanes]
+    return engine.plan.has_one_sender and any(isinstance(each, SiteChannel | SharedFactorsChannel) for each in channels)
 
 
 def machines_for(plan):
@@ -80,9 +83,9 @@ def test_machines_equal_single_ranks_with_their_batches(name):
     machines = simulation(across, count * DEVICES, per_machine=DEVICES).run(STEPS).finish()
     assert torch.equal(weights(machines)[::DEVICES], weights(machines)[1::DEVICES])
     if has_gradients_in_shares(machines):
-        # test_shares_of_whole_blocks_change_no_bit covers the shares. A run of 0.5.0 continues without them.
+        # test_shares_of_whole_blocks_change_no_bit covers the shares.
         assert leaving(machines, DEVICES) <= 1.1 * leaving(single, 1)
-        with mock.patch.object(dopt.Engine, "rules", Rules(gradients_in_shares=False)):
+        with whole_gradients():
             machines = simulation(across, count * DEVICES, per_machine=DEVICES).run(STEPS).finish()
     # The devices of a machine divide the codec of fast_gossip, which changes the last bits.
     is_divided = name == "fast_gossip"
@@ -154,7 +157,7 @@ def test_devices_that_divide_low_ranks_equal_one_device(devices, rank):
 def test_whole_residuals_of_low_ranks_are_divided_when_they_are_loaded():
     """So 0.8.0 stored them under ``adaptive_ddp``."""
     plan = plans.compressed_ddp(dopt.LowRank(2, 1.0, bits=4)).across_machines(5)
-    with mock.patch.object(dopt.Engine, "rules", Rules(gradients_in_shares=False)):
+    with whole_gradients():
         whole = simulation(plan, 10).run(3)
     stored = whole.engines[0].channels("gradients")[0].tensors()
     divided = [engine.channels("gradients")[0] for engine in simulation(plan, 10).engines[:5]]
@@ -165,23 +168,20 @@ def test_whole_residuals_of_low_ranks_are_divided_when_they_are_loaded():
     assert not kept[MODEL // 4 :].any()
 
 
-def resume(resumed, whole):
+def resume(resumed, whole, **entries):
     lockstep([engine.wait_pending() for engine in whole.engines])
     for rank, replica in enumerate(resumed.replicas):
         for name, weight in replica.items():
             weight.data.copy_(whole.replicas[rank][name])
-        resumed.optimizers[rank].load_state_dict(copy.deepcopy(whole.optimizers[rank].state_dict()))
+        resumed.optimizers[rank].load_state_dict(copy.deepcopy(whole.optimizers[rank].state_dict()) | entries)
         resumed.engines[rank].load_state_dict(copy.deepcopy(whole.engines[rank].state_dict()))
 
 
-@pytest.mark.parametrize("in_shares", [True, False])
-def test_a_resumed_run_keeps_the_senders_of_its_gradients(in_shares):
+def test_a_resumed_run_keeps_the_shares_of_its_gradients():
     plan = plans.compressed_ddp().across_machines(2)
-    with mock.patch.object(dopt.Engine, "rules", Rules(gradients_in_shares=in_shares)):
-        whole = simulation(plan, 6).run(3)
-    resumed = simulation(plan, 6)
+    whole, resumed = simulation(plan, 6).run(3), simulation(plan, 6)
     resume(resumed, whole)
-    assert has_gradients_in_shares(resumed) == in_shares
+    assert has_gradients_in_shares(resumed)
     assert torch.equal(weights(resumed.run(3)), weights(whole.run(3)))
 
 
@@ -220,15 +220,12 @@ def test_devices_divide_all_rungs_and_lose_no_residual_on_the_way(devices, optio
         torch.testing.assert_close(found[0] - by_machine.mean(0), expected[0], rtol=0, atol=1e-4)
 
 
-@pytest.mark.parametrize("in_shares", [True, False])
 @pytest.mark.parametrize("saved", [1, LOW])
-def test_a_resumed_ladder_keeps_its_senders(saved, in_shares):
+def test_a_resumed_ladder_keeps_its_shares(saved):
     plan = plans.adaptive_ddp().across_machines(2)
-    with mock.patch.object(dopt.Engine, "rules", Rules(gradients_in_shares=in_shares)):
-        whole = on_rungs(simulation(plan, 6, **LADDER), [saved])
+    whole = on_rungs(simulation(plan, 6, **LADDER), [saved])
     resumed = simulation(plan, 6, **LADDER)
     resume(resumed, whole)
-    assert has_gradients_in_shares(resumed) == in_shares
     assert torch.equal(*(weights(on_rungs(run, [0, LOW, LOW])) for run in (resumed, whole)))
 
 
@@ -243,39 +240,42 @@ def test_the_forecast_follows_a_ladder_to_low_ranks():
 
 @pytest.mark.parametrize("options", [{}, {"order": "awc"}, {"rounds": 2}, {"correction": "gradient_tracking"}], ids=str)
 def test_a_sparse_hierarchy_keeps_its_matrix_and_sends_each_message_once(options):
-    by_rank = Hierarchical(2, OnePeerExponential())
-    by_rank.sends_by_rank = True
-    topologies = (Hierarchical(2, OnePeerExponential()), by_rank)
-    once, copies = (simulation(plans.gossip(each, **options), 8, per_machine=2).run(STEPS) for each in topologies)
+    plan = plans.gossip(Hierarchical(2, OnePeerExponential()), **options)
+    once = simulation(plan, 8, per_machine=2).run(STEPS)
+    with whole_gossip():
+        copies = simulation(plan, 8, per_machine=2).run(STEPS)
     torch.testing.assert_close(weights(once), weights(copies), rtol=0, atol=1e-5)
     messages = 2 if {"rounds", "correction"} & set(options) else 1
     assert leaving(once, 2) == STEPS * messages * MODEL
     assert leaving(copies, 2) == 4 * leaving(once, 2)
 
 
-def earlier_hierarchy():
-    topology = Hierarchical(2, Ring())
-    topology.sends_by_rank = True
-    return plans.gossip(topology, dopt.Int8()), plans.gossip(Hierarchical(2, Ring()), dopt.Int8())
-
-
-def earlier_shares():
-    plan = plans.diloco(2, codec=dopt.LowRank(2), within=2)
-    rounds = Sync(**plan.syncs[1].arguments() | {"topology": Hierarchical(2, dopt.Complete())})
-    return Plan([plan.syncs[0], rounds]), plan
-
-
-@pytest.mark.parametrize("make", [earlier_hierarchy, earlier_shares])
-@pytest.mark.parametrize("began_earlier", [True, False])
-def test_a_resumed_run_keeps_its_levels(make, began_earlier):
-    earlier, present = make()
-    whole = simulation(earlier if began_earlier else present, 8).run(3)
-    resumed = simulation(present, 8)
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
-        resume(resumed, whole)
-    assert any("continues as it began" in str(each.message) for each in said) == began_earlier
+def test_a_resumed_run_keeps_its_levels():
+    plan = plans.gossip(Hierarchical(2, Ring()), dopt.Int8())
+    whole, resumed = simulation(plan, 8).run(3), simulation(plan, 8)
+    resume(resumed, whole)
     assert torch.equal(weights(resumed.run(3)), weights(whole.run(3)))
+
+
+@pytest.mark.parametrize(
+    ("plan", "undivided"),
+    [
+        (plans.compressed_ddp().across_machines(2), whole_gradients),
+        (plans.gossip(Hierarchical(2, Ring()), dopt.ErrorFeedback(dopt.Int8())), whole_gossip),
+    ],
+)
+def test_an_earlier_run_with_whole_messages_divides_them_and_says_that_their_memory_begins_again(plan, undivided):
+    with undivided():
+        earlier = simulation(plan, 8).run(3)
+    resumed, control = simulation(plan, 8), simulation(plan, 8)
+    with pytest.warns(UserWarning, match="error feedback begins again") as said:
+        resume(resumed, earlier, format=8)
+    assert len(said) == 1
+    for rank, engine in enumerate(control.engines):
+        engine.begin_at(3)
+        for name, parameter in control.replicas[rank].items():
+            parameter.data.copy_(earlier.replicas[rank][name])
+    assert torch.equal(weights(resumed.run(3)), weights(control.run(3)))
 
 
 @pytest.mark.parametrize("within", [1, 2])
@@ -317,7 +317,7 @@ def test_the_rule_of_slow_link_acts_between_machines_with_a_codec_of_matrices():
         (lambda: dopt.GossipStrategy(Ring(), within=2, on_lost_peer="continue"), "needs all ranks in every step"),
         (lambda: dopt.CompressedDDPStrategy(within=2, leave_out=1), "needs all ranks in every step"),
         (lambda: dopt.GossipStrategy(within="node"), "must be 'auto' or"),
-        (lambda: dopt.PlannedStrategy(within=2), "remove within"),
+        (lambda: dopt.AsyncGossipStrategy(within=2), "remove within"),
     ],
 )
 def test_refusals(make, words):

@@ -10,7 +10,6 @@ from lightning_dopt import plans
 from lightning_dopt.comm import lockstep
 from lightning_dopt.engine import host_memory as memory
 from lightning_dopt.engine import mean, placement, shared_model
-from lightning_dopt.sync import ladder
 
 BILLION = {str(k): torch.empty(250_000_000, dtype=torch.bfloat16, device="meta") for k in range(4)}
 ONE_BIT = plans.slow_link(8, bits=1)
@@ -85,18 +84,6 @@ def test_bfloat16_weights_learn_in_one_bit_what_they_learn_under_ddp():
     ours, sent = learned(plans.slow_link(48, overlap=12, bits=1))
     assert ours > 0.9 * learned(dopt.Plan([dopt.Sync(what="gradients")]))[0]
     assert 8 * sent / 8192 / (400 / 48) < 1.3
-
-
-def test_a_run_of_an_earlier_release_keeps_its_signs_and_its_mean():
-    engine = simulation(ONE_BIT, dtype=torch.bfloat16)[0].engines[0]
-    assert (engine.runners[0].sync.codec, engine.has_shared_model) == (ladder.rotating_codec(), True)
-    state = engine.state_dict()
-    del state["began"]
-    for _ in range(2):  # also after this release has saved it again
-        engine = simulation(ONE_BIT, dtype=torch.bfloat16)[0].engines[0]
-        engine.load_state_dict(state)
-        assert (engine.runners[0].sync.codec, engine.has_shared_model) == (ladder.codec_of(1), False)
-        state = engine.state_dict()
 
 
 def test_anchors_that_drift_apart_are_united_a_round_later():

@@ -2,8 +2,6 @@
 
 import pytest
 import torch
-from lightning_dopt._earlier.defaults import of_format
-from lightning_dopt._earlier.rules import Rules
 from torch import nn
 from torch.nn.utils import prune
 
@@ -12,7 +10,7 @@ from lightning_dopt.cli.describe import describe
 from lightning_dopt.comm import SimulatedWorld
 from lightning_dopt.engine import assembly
 from lightning_dopt.optim import Combined
-from lightning_dopt.outer import BoundedNesterov, ScaledNesterov, bounded, roles_of
+from lightning_dopt.outer import BoundedNesterov, bounded, roles_of
 from lightning_dopt.outer.inner import inner_kind
 from lightning_dopt.outer.newton_schulz import make_isotropic
 from lightning_dopt.sync.ladder import codec_of, rotating_codec
@@ -92,28 +90,6 @@ def test_a_table_has_no_momentum_where_the_ranks_of_a_site_divide_it():
 
 class Muon(torch.optim.SGD):
     """As the many copies of the first implementation, it has no option of its own."""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("optimizer", "n", "steps", "codec", "lr"),
-    [
-        (torch.optim.Adam, 2, 16, codec_of(1), 0.7),
-        (torch.optim.Adam, 9, 2, None, 0.35),
-        (torch.optim.SGD, 4, 10, None, 0.7),
-        (Muon, 4, 2, None, 0.35),
-    ],
-)
-def test_small_changes_of_ordinary_layers_get_the_steps_of_scaled_nesterov(optimizer, n, steps, codec, lr):
-    """In runs that began before 0.8.0."""
-    runs = [
-        simulation(every(steps, outer, codec=codec), n, 1e-4, optimizer=optimizer)
-        for outer in (BoundedNesterov(), ScaledNesterov(lr))
-    ]
-    for engine in runs[0].engines:
-        engine.take_rules(Rules(began=7))
-    ours, theirs = (run.run(18 * steps).stacked("w") for run in runs)
-    torch.testing.assert_close(ours, theirs)
 
 
 @pytest.mark.parametrize(
@@ -200,19 +176,6 @@ def test_the_ranks_of_a_site_divide_the_matrices_and_get_the_same_result(monkeyp
         torch.testing.assert_close(divided.stacked(name), repeated.stacked(name))
 
 
-@pytest.mark.parametrize(("options", "lr"), [({}, 0.7), ({"sync_every": 4}, 0.49)])
-def test_a_run_of_format_4_keeps_its_rule_through_two_resumes(options, lr):
-    plan = dopt.plans.slow_link(**options)
-    run = simulation(of_format(4, plan), names="wxyz")
-    stamp = {"format": 4, "defaults": 4}
-    for _ in range(2):
-        state = run.engines[0].state_dict() | stamp
-        run, stamp = simulation(plan, names="wxyz"), {}
-        with pytest.warns(UserWarning, match="continues as it began"):
-            run.engines[0].load_state_dict(state)
-        assert {runner.sync.outer for runner in run.engines[0].runners} == {ScaledNesterov(lr)}
-
-
 @pytest.mark.slow
 def test_dopt_describe_prints_the_syncs_that_run():
     text = describe(["slow_link", "-n", "2"]).partition("A run begins")[2]
@@ -229,4 +192,8 @@ def test_signs_follow_a_rotation_if_most_weights_are_in_tables():
 
     plan, most = dopt.plans.slow_link(bits=1), {"x": "table", "y": "table"}
     assert codec(plan, most) == rotating_codec()
-    assert codec(plan, {"x": "table", "y": "head"}) == codec(of_format(4, plan), most) == codec_of(1)
+    assert (
+        codec(plan, {"x": "table", "y": "head"})
+        == codec(dopt.plans.slow_link(bits=1, outer_lr=0.7), most)
+        == codec_of(1)
+    )

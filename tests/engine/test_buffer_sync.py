@@ -62,20 +62,14 @@ def test_moving_averages_and_constants_are_not_sent_but_the_final_model_has_thei
         assert model.equal(other)
 
 
-def test_a_planned_run_sends_no_moving_average_either():
-    def job(_):
-        strategy = dopt.PlannedStrategy(link=dopt.Link(mbit=0.01), link_step_seconds=0.1)
-        entry = fit(strategy, Buffered(CONSTANT[0]), steps=48)
-        assert strategy.engine.buffer_sync.selects
-        assert strategy.choice.best.method != "ddp"
-        return entry.bytes
-
-    assert max(on_ranks(job)) < TABLE_BYTES
-
-
 def sending_all(restart=BufferSync.restart):
-    """As releases did before there were reviews."""
-    return mock.patch.object(BufferSync, "restart", lambda self, selects: restart(self, False))
+    """A control without reviews."""
+
+    def without_reviews(self):
+        self.selects = False
+        restart(self)
+
+    return mock.patch.object(BufferSync, "restart", without_reviews)
 
 
 def test_each_round_of_local_updates_makes_changing_buffers_equal():
@@ -126,16 +120,14 @@ def test_a_compiled_module_reads_equal_buffers():
 
 
 @pytest.mark.parametrize("name", ["compressed_ddp", "gossip"])
-def test_a_resumed_run_is_exact_and_keeps_the_rule_that_it_began_with(name, tmp_path):
+def test_a_resumed_run_is_exact(name, tmp_path):
     def whole(kind):
         module = Buffered(kind)
         saving = ModelCheckpoint(tmp_path / kind, "{step}", every_n_train_steps=LATE + 1, save_top_k=-1)
         return fit(name, module, callbacks=[saving]).bytes, flat(module)
 
     def job(_):
-        right = {kind: whole(kind) for kind in ("codebook", "late")}
-        with sending_all():
-            right["replaced"] = whole("replaced")
+        right = {kind: whole(kind) for kind in ("codebook", "late", "replaced")}
         for kind, (nbytes, model) in right.items():
             module = Buffered(kind)
             assert fit(name, module, path=tmp_path / kind / f"step={LATE + 1}.ckpt").bytes == nbytes

@@ -1,7 +1,6 @@
 """The ladder answers latency with steps and not with fewer bits, and ``pooled`` keeps its updates."""
 
 import pytest
-from lightning_dopt._earlier.rules import Rules
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
@@ -20,13 +19,6 @@ def test_a_message_keeps_its_bits_and_gets_the_steps_of_its_round_trip():
     assert run.run(24).engines[0].fitter.rung == Rung(6, 4)
     assert run.worlds[0].clock.stall_s == waited
     assert forecast(plans.slow_link(), 2, SHAPES, 30, FAR, STEP).rung == Rung(6, 4)
-
-
-def test_an_earlier_run_takes_latency_for_bandwidth():
-    run = simulation(FAR)
-    for engine in run.engines:
-        engine.take_rules(Rules(began=6))
-    assert run.run(6).engines[0].fitter.rung.bits == 1
 
 
 def test_a_wait_for_flags_counts_as_the_travel_of_their_message():

@@ -5,11 +5,9 @@ import random
 
 import pytest
 import torch
-from lightning_dopt._earlier.defaults import as_begun, is_text_of
 
 import lightning_dopt as dopt
 from lightning_dopt import plans
-from lightning_dopt._utils.identity import identity
 from lightning_dopt.comm import lockstep
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.engine.forecast.closed_form import closed_form, settled
@@ -170,40 +168,16 @@ def test_a_resumed_run_goes_on_from_its_rung(n, within):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("n", "within"), [(2, 1), (4, 2)])
-def test_a_run_that_adapted_continues_so_with_the_8_of_its_saved_configuration(n, within):
+def test_an_earlier_run_that_adapted_with_the_8_of_its_call_continues_with_fixed_rounds(n, within):
     link = dopt.Link(mbit=0.001, ms=5)
-    first = last = simulation(link, n, within=within).run(23)
-    for _ in range(2):  # the resumed run's own checkpoint opens, too
-        for run in {first, last}:
-            lockstep([engine.wait_pending() for engine in run.engines])
-        resumed = simulation(link, n, within=within, sync_every=8)
-        assert resumed.engines[0].fitter is None
-        with pytest.warns(UserWarning, match="continues as it began"):  # noqa: PT031
-            for rank in range(n):
-                for name, parameter in resumed.replicas[rank].items():
-                    parameter.data.copy_(last.replicas[rank][name])
-                resumed.engines[rank].load_state_dict(copy.deepcopy(last.engines[rank].state_dict()))
-        assert torch.equal(weights(resumed.run(30)), weights(first.run(30)))
-        last = resumed
-
-
-@pytest.mark.slow
-def test_the_8_of_a_saved_configuration_with_another_number_of_ranks():
-    first, other = simulation(SLOW).run(23), simulation(n=3, sync_every=8)
-    with pytest.warns(UserWarning, match="continues as it began"):  # noqa: PT031
-        for engine in other.engines:
-            engine.load_schedules(first.engines[0].schedules())
-    assert rungs(other.run(20)) == rungs(first)
-
-
-def test_the_8_of_a_saved_configuration_changes_nothing_where_rounds_never_adapted():
-    fixed, stored = plans.slow_link(8), identity(plans.slow_link())
-    assert as_begun(stored, 3, fixed) is fixed  # sites take any other object for the rule of 0.1.0
-    assert as_begun(stored, 3, plans.slow_link(9)) is None
-    assert is_text_of(repr(plans.slow_link()), fixed)
-    alone = simulation(n=1, sync_every=8)
-    alone.engines[0].load_state_dict(simulation(n=1).run(16).engines[0].state_dict())
-    assert alone.engines[0].step == 16
+    first, resumed = simulation(link, n, within=within).run(23), simulation(link, n, within=within, sync_every=8)
+    lockstep([engine.wait_pending() for engine in first.engines])
+    with pytest.warns(UserWarning, match="begin again"):  # noqa: PT031
+        for engine, stored in zip(resumed.engines, first.engines, strict=True):
+            engine.load_state_dict(stored.state_dict() | {"format": 5})
+    assert (resumed.run(30).engines[0].step, resumed.engines[0].fitter) == (53, None)
+    with pytest.raises(ValueError, match="fit_link"):
+        resumed.engines[0].load_state_dict(first.engines[0].state_dict())
 
 
 @pytest.mark.slow

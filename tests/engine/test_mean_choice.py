@@ -49,14 +49,6 @@ def test_a_long_run_of_gossip_ends_with_the_exact_mean(steps, expected):
     assert choice.choose(steps, is_last=True) == expected
 
 
-@pytest.mark.parametrize("has_shared_model", [True, False])
-def test_fixed_rounds_and_gossip_of_an_earlier_release_are_not_timed(has_shared_model):
-    choice = MeanChoice(10**8, 2, None, VIRTUAL, has_shared_model)
-    choice.load({"step": 0})
-    assert not choice.needs_times(10)
-    assert choice.choose(10) == (Mean.SHARED if has_shared_model else Mean.EXACT)
-
-
 def test_a_checkpoint_just_before_a_validation_does_not_decide_for_it():
     choice = behind(16)
     assert {choice.choose(step) for step in (99, 100, 199, 200)} == {Mean.COMPRESSED}
@@ -78,12 +70,3 @@ def test_a_resumed_run_counts_its_earlier_means():
     whole.save(state)
     resumed.load(state)
     assert resumed.choose(400) == whole.choose(400) == Mean.SHARED != behind(16).choose(400)
-
-
-@pytest.mark.parametrize(("mean_seconds", "expected"), [(16, Mean.EXACT), (30, Mean.SHARED)])
-def test_a_run_of_an_earlier_release_keeps_its_rule_through_further_checkpoints(mean_seconds, expected):
-    first, second, state = behind(mean_seconds), behind(mean_seconds), {"step": 0}
-    first.load(state)
-    first.save(state)
-    second.load(state)
-    assert first.choose(100) == second.choose(100) == expected

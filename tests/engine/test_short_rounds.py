@@ -84,7 +84,7 @@ def test_ranks_take_them_as_forecast_and_leave_them_when_the_link_falls():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("steps", "is_earlier"), [(21, False), (41, False), (5, True)])
-def test_a_resumed_run_continues_exactly_and_an_earlier_one_without_them(steps, is_earlier):
+def test_a_resumed_run_continues_exactly_also_if_its_state_has_no_short_rounds(steps, is_earlier):
     first = simulation(NEAR, 4).run(steps)
     lockstep([engine.wait_pending() for engine in first.engines])
     resumed = simulation(NEAR, 4)
@@ -92,12 +92,11 @@ def test_a_resumed_run_continues_exactly_and_an_earlier_one_without_them(steps, 
         state = copy.deepcopy(engine.state_dict())
         if is_earlier:
             del state["fitter"]["short"]
-            engine.fitter.short = None
         for name, parameter in resumed.replicas[rank].items():
             parameter.data.copy_(first.replicas[rank][name])
         resumed.engines[rank].load_state_dict(state)
     for run in (first, resumed):
-        assert rung_of(run.run(48 - steps)) == (RUNGS[0] if is_earlier else SHORT)
+        assert rung_of(run.run(48 - steps)) == SHORT
     assert all(torch.equal(first.stacked(name), resumed.stacked(name)) for name in SHAPES)
 
 

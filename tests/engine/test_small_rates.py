@@ -1,6 +1,5 @@
 """The outer step in fine-tunes: no direction gets shorter, adapters get no extra gain, and signs keep the length of SGD's steps."""
 
-import itertools
 import math
 
 import pytest
@@ -80,16 +79,9 @@ def test_the_distance_adds_to_the_share_of_a_message_before_it_exceeds_it():
     torch.testing.assert_close(found, change * 7 / 3, rtol=1e-4, atol=1e-9)
 
 
-def test_earlier_runs_shorten_the_leading_direction():
-    change = lopsided(16, 24, 1e-5)
-    assert gains(change, shaped({"w": change}, Sender("adam", suits_fine_tunes=False), 16)["w"])[0] < 0.95
-
-
-@pytest.mark.parametrize(
-    ("is_new", "options", "gain"), [(True, {}, 7 / 3), (True, {"head_gain": 1.5}, 1.5), (False, {}, 1.2)]
-)
-def test_only_earlier_runs_and_a_given_limit_lower_the_gain_of_heads(is_new, options, gain):
-    sender = Sender("adam", roles={"w": "head"}, suits_fine_tunes=is_new)
+@pytest.mark.parametrize(("options", "gain"), [({}, 7 / 3), ({"head_gain": 1.5}, 1.5)])
+def test_only_a_given_limit_lowers_the_gain_of_heads(options, gain):
+    sender = Sender("adam", roles={"w": "head"})
     found = shaped({"w": torch.full((1, 4), 1e-3)}, sender, 16, **options)["w"]
     assert float(found.mean()) == pytest.approx(1e-3 * gain)
 
@@ -145,15 +137,3 @@ def test_only_sgd_rotates_its_signs():
     sgd, adam = (steady_run(plan, torch.ones(4, 4), kind).engines[0] for kind in (torch.optim.SGD, torch.optim.Adam))
     assert (sgd.runners[0].sync.codec, sgd.traits.has_sparse_changes) == (rotating_codec(), True)
     assert (adam.runners[0].sync.codec, adam.traits.has_sparse_changes) == (codec_of(1), False)
-
-
-@pytest.mark.parametrize("plan", [plans.slow_link(), plans.fast_gossip()])
-@pytest.mark.parametrize("kind", ["state_dict", "schedules"])
-def test_a_run_of_format_7_keeps_its_rule_through_two_resumes(plan, kind):
-    engines = [steady_run(plan, torch.ones(4, 4), slow_adam, "wxyz").engines[0] for _ in range(3)]
-    stamp = {"format": 7, "defaults": 7, "began": 7}
-    assert engines[0].traits.sender(plan.syncs[-1]).suits_fine_tunes
-    for earlier, resumed in itertools.pairwise(engines):
-        getattr(resumed, f"load_{kind}")(getattr(earlier, kind)() | stamp)
-        stamp = {}
-        assert not resumed.traits.sender(plan.syncs[-1]).suits_fine_tunes

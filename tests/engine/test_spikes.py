@@ -84,7 +84,8 @@ def test_a_resumed_run_knows_the_recent_norms_if_its_state_has_them(has_norms):
         state = copy.deepcopy(engine.state_dict())
         if not has_norms:
             del state["gradient_norms"]
-        engine.take_rules(engine.rules, engine.plan)
+        engine.close()
+        engine._assemble(engine.plan)
         engine.load_state_dict(state)
     assert (resumed.run(3).norms == whole.norms) == has_norms
 

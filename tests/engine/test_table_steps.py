@@ -134,21 +134,15 @@ def test_closures_and_checkpoints_see_the_own_groups_also_after_an_error():
 
 @pytest.mark.parametrize("method", [plans.gossip, plans.slow_link])
 @pytest.mark.parametrize("kind", ["state_dict", "schedules"])
-@pytest.mark.parametrize("origin", ["present", "switched off", "earlier release"])
-def test_a_resumed_run_keeps_its_rule(method, kind, origin):
+def test_an_earlier_run_without_the_rule_gets_it(method, kind):
     model = network()
-    first = engine_of(method(scale_tables=origin != "switched off"), model, adamw(model.parameters()))
-    state = getattr(first, kind)()
-    if origin == "earlier release":
-        del state["scales_tables"]
-    for _ in range(2):
-        model = network()
-        optimizer = adamw(model.parameters())
-        engine = engine_of(method(), model, optimizer)
-        getattr(engine, f"load_{kind}")(state)
-        state = getattr(engine, kind)()
+    state = getattr(engine_of(method(scale_tables=False), model, adamw(model.parameters())), kind)()
+    model = network()
+    optimizer = adamw(model.parameters())
+    engine = engine_of(method(), model, optimizer)
+    getattr(engine, f"load_{kind}")(state | {"format": 5})
     control = network()
-    expected = stepped(control, by_hand(control, adamw, FOR_TWO if origin == "present" else {}))
+    expected = stepped(control, by_hand(control, adamw, FOR_TWO))
     torch.testing.assert_close(stepped(model, optimizer), expected)
 
 

@@ -129,16 +129,6 @@ def test_a_resumed_and_offloaded_run_equals_an_undisturbed_one(steps, stop):
     assert equal(whole.run(60).replicas[1], again.run(60).replicas[1])
 
 
-@pytest.mark.slow
-def test_a_run_of_an_earlier_release_keeps_its_rule():
-    states = saved(simulation(plan(16)))
-    for _, _, engine in states:
-        del engine["first_edition"], engine["variates"]
-    earlier = resumed(simulation(plan(16)), states).run(20)
-    earlier = resumed(simulation(plan(16)), saved(earlier)).run(140)
-    assert equal(earlier.replicas[0], simulation(plan(16, own_gain=None, control_variates=False)).run(160).replicas[0])
-
-
 @pytest.mark.parametrize("fused", [False, True])
 def test_a_gradient_scaler_changes_nothing(fused):
     def train(enabled):
@@ -264,18 +254,6 @@ def test_short_rounds_have_no_own_steps():
 def test_hidden_layers_of_deep_networks_get_no_variates(dimensions, roles, expected):
     sender = Sender(shapes={name: torch.Size([2] * count) for name, count in dimensions.items()}, roles=roles)
     assert layers.corrected(list(dimensions), sender, None) == expected
-
-
-@pytest.mark.parametrize(("first_edition", "ratio"), [(False, 2.8 / 1.7), (True, 1.0)])
-def test_adapters_of_earlier_runs_begin_with_a_higher_gain(first_edition, ratio):
-    rule = dopt.outer.BoundedNesterov(bound=None, ramp=10**6)
-    changes = {"q.lora_A.weight": torch.ones(1), "q.weight": torch.ones(1)}
-    rule.shape(
-        changes,
-        Sender("adam", first_edition=first_edition, suits_fine_tunes=False),
-        Message(rule.build([torch.zeros(1)]), 8, False, True),
-    )
-    assert float(changes["q.lora_A.weight"] / changes["q.weight"]) == pytest.approx(ratio, rel=1e-4)
 
 
 def test_a_forecast_counts_the_memory_of_own_steps():

@@ -202,7 +202,8 @@ def test_a_run_takes_the_rung_of_its_forecast_and_resumes_on_it(saved):
     for engine in resumed.engines:
         engine.run(engine.wait_pending())
         state = copy.deepcopy(engine.state_dict())
-        engine.take_rules(engine.rules, engine.plan)
+        engine.close()
+        engine._assemble(engine.plan)
         engine.load_state_dict(state)
     assert torch.equal(weights_of(resumed.run(10 - saved)), weights_of(whole))
 

@@ -142,7 +142,8 @@ def test_a_save_while_the_message_travels_leaves_the_weights_and_resumes_bit_for
     assert torch.equal(weights_of(resumed), weights_of(whole))
     for engine in resumed.engines:
         state = copy.deepcopy(engine.state_dict())
-        engine.take_rules(engine.rules, engine.plan)
+        engine.close()
+        engine._assemble(engine.plan)
         engine.load_state_dict(state)
     assert torch.equal(weights_of(resumed.run(4)), weights_of(whole.run(4)))
 
@@ -196,7 +197,8 @@ def test_a_save_between_two_outer_steps_resumes_bit_for_bit():
     resumed = simulation(plans.fast_gossip()).run(10)
     for engine in resumed.engines:
         state = copy.deepcopy(engine.state_dict())
-        engine.take_rules(engine.rules, engine.plan)
+        engine.close()
+        engine._assemble(engine.plan)
         engine.load_state_dict(state)
     assert torch.equal(weights_of(resumed.run(4)), weights_of(whole))
 

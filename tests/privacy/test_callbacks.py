@@ -3,7 +3,6 @@
 from types import SimpleNamespace
 
 import pytest
-from lightning_dopt._earlier.lookup import family
 
 from lightning_dopt import callbacks
 from lightning_dopt.lightning import Callback, LightningModule, SingleDeviceStrategy
@@ -14,7 +13,7 @@ ALLOWED = (
     "AdaptiveBatch CommHealth CommReport DifferentialPrivacy LeakageAudit LowRank Mergeability Progress RestartPoints"
     " RunStatus"
 )
-PUBLIC = [kind for kind in family(Callback) if getattr(callbacks, kind.__name__, None) is kind]
+PUBLIC = [kind for kind in vars(callbacks).values() if isinstance(kind, type) and issubclass(kind, Callback)]
 
 
 def check(kind):

@@ -158,7 +158,6 @@ def test_a_copy_brings_the_sample_data(empty: Path, monkeypatch: pytest.MonkeyPa
         ("recipes run llm/diloco", "run it with `dopt fit -c llm/diloco`"),
         ("fit -c diloco", "did you mean 'llm/diloco' or 'vision/diloco'?"),
         ("validate --config=llm/gosip", "did you mean 'llm/gossip'?"),
-        ("tune -c xyz.yaml", "nor a recipe of that name: `dopt recipes` lists the recipes"),
     ],
 )
 def test_a_wrong_name_is_one_line(empty: Path, capsys: pytest.CaptureFixture[str], words: str, said: str) -> None:

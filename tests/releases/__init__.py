@@ -1,1 +1,1 @@
-"""The proof of the two promises of CONTRIBUTING.md: public names, and frozen files of every format."""
+"""The proof of the second promise of CONTRIBUTING.md: frozen files of every format."""

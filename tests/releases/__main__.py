@@ -1,7 +1,5 @@
-"""``python -m tests.releases names|upgrading|freeze|sites|hosted|scripts|others``, from the root of the repository.
+"""``python -m tests.releases freeze|sites|hosted|scripts|others``, from the root of the repository.
 
-names       add new public names and parameters to public_names.json; nothing is changed or removed
-upgrading   write the tables of lightning_dopt/_earlier/README.md
 freeze N    write the frozen files of format N that do not exist yet, with the installed package
 sites       write the frozen run of sites, if it does not exist yet
 hosted      the same for the frozen hosted run
@@ -12,7 +10,7 @@ others      the same for low-rank models, runs on two nodes, and a comparison
 import sys
 from importlib import import_module
 
-if len(sys.argv) < 2 or sys.argv[1] not in ("names", "upgrading", "freeze", "sites", "hosted", "scripts", "others"):
+if len(sys.argv) < 2 or sys.argv[1] not in ("freeze", "sites", "hosted", "scripts", "others"):
     sys.exit(__doc__)
 command, *arguments = sys.argv[1:]
 del sys.argv[1:]  # LightningCLI would read them

@@ -8,7 +8,6 @@ from tests.releases import (
     low_rank,
     new_names,
     readers,
-    removed,
     servers,
     settled,
     shards,
@@ -19,7 +18,7 @@ from tests.releases.archives import freeze
 
 
 def main():
-    for module in (two_nodes, low_rank, servers, shards, shares, removed):
+    for module in (two_nodes, low_rank, servers, shards, shares):
         freeze(module.FILE, module.files)
     for module in (new_names, fine_tunes, compared):
         for file in module.FILES.values():
@@ -34,4 +33,3 @@ def main():
     freeze(settled.FILE_OF_0_6, partial(settled.files, names=settled.names()))
     freeze(settled.FILE_OF_0_7, partial(settled.files, names=settled.NEW_IN_0_7))
     freeze(settled.FILE_OF_0_8, partial(settled.files, names=[*settled.names(), *settled.NEW_IN_0_7]))
-    freeze(removed.FILE_OF_SITES, removed.files_of_sites)

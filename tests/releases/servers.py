@@ -11,6 +11,7 @@ from torch import nn
 
 import lightning_dopt as dopt
 from tests.releases.archives import FROZEN, contents
+from tests.releases.beginning import Beginning
 from tests.releases.families import Net
 from tests.releases.two_nodes import SAVED, STEPS, with_attach
 from tests.support.trainer_tools import flat, on_ranks, trainer
@@ -60,7 +61,9 @@ def with_trainer(strategy, resume, make=Net, saved=SAVED, steps=STEPS, **options
     saver = ModelCheckpoint(".", "saved", every_n_train_steps=saved)
     saver.dirpath = "run"  # relative, since it is stored
     devices = int(os.environ["LOCAL_WORLD_SIZE"])
-    made = trainer(strategy(), devices, num_nodes=4 // devices, max_steps=steps, callbacks=[saver], **options)
+    made = trainer(
+        strategy(), devices, num_nodes=4 // devices, max_steps=steps, callbacks=[saver, Beginning()], **options
+    )
     made.fit(module, ckpt_path="run/saved.ckpt" if resume else None)
     return module
 
@@ -100,7 +103,7 @@ LAYOUTS = {2: TWO_BY_TWO, 1: FOUR_BY_ONE}
 
 
 def train(folder, resume, layouts=LAYOUTS):
-    """Return for each rank the last weights of each run. A resumed run begins with other weights."""
+    """Return for each rank the last weights and the beginning of each run. A resumed run is made with other weights."""
 
     def job(rank):
         weights = {}
@@ -112,7 +115,9 @@ def train(folder, resume, layouts=LAYOUTS):
             os.chdir(folder / name)
             seed_everything(0, verbose=False)
             torch.manual_seed(int(resume))
-            weights[name] = flat(run(resume)).tolist()
+            module = run(resume)
+            weights[name] = flat(module).tolist()
+            weights.setdefault("beginnings", {})[name] = module.beginning
         return weights
 
     return on_ranks(job, 4, timeout=280)

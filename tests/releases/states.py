@@ -1,4 +1,4 @@
-"""The engines, pickles and configurations behind the frozen ``states.pt``. Entries are added and never changed."""
+"""The engines, pickles and configurations behind the frozen ``states.pt``. They are the calls with which these continue."""
 
 import copy
 import functools
@@ -35,11 +35,8 @@ ENGINES = {
 }
 """Four ranks with Adam."""
 
-ONLY_IN_FORMAT_0 = {
-    "kappa": lambda: plans.exact_diffusion(dopt.Ring(), 0.1, 2),
-    "nu": lambda: plans.qg_dsgdm(nu=0.99),
-    "quasi-global Adam": plans.qg_dsgdm,
-}
+ONLY_IN_FORMAT_0 = {"kappa": lambda: plans.exact_diffusion(dopt.Ring(), 2)}
+"""It had ``kappa=0.1``."""
 
 PICKLES = {
     "schedules": lambda: dopt.Plan(

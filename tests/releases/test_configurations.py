@@ -1,12 +1,17 @@
-"""A saved configuration means what it meant in its release."""
+"""A saved configuration opens, and gets the present defaults in place of those of its release."""
+
+import zipfile
 
 import pytest
+import yaml
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.demos.boring_classes import BoringModel
-from lightning_dopt.checkpoints.format import HEADER
 
+import lightning_dopt as dopt
+from lightning_dopt.checkpoints.format import HEADER
 from lightning_dopt.cli.training import DoptCLI
-from lightning_dopt.outer import BoundedNesterov, ScaledNesterov
+from lightning_dopt.outer import SGD, BoundedNesterov
+from tests.releases import removed
 
 EIGHT = "trainer: {strategy: {class_path: lightning_dopt.strategies.slow_link.SlowLinkStrategy, init_args: {sync_every: 8}}}"
 
@@ -41,9 +46,9 @@ def test_a_given_8_and_the_default_stay_apart_when_they_are_saved(tmp_path, kind
 @pytest.mark.parametrize(
     ("header", "options", "rule"),
     [
-        ("# lightning_dopt format 4\n", "sync_every: 8", ScaledNesterov()),
-        ("# lightning_dopt format 4\n", "sync_every: 4", ScaledNesterov(0.49)),
-        (f"# {HEADER}\n", "sync_every: 4", BoundedNesterov()),
+        ("# lightning_dopt format 3\n", "outer_lr: 0.7, outer_momentum: 0.5", BoundedNesterov()),
+        ("# lightning_dopt format 4\n", "sync_every: 4", BoundedNesterov()),
+        (f"# {HEADER}\n", "outer_lr: 0.7, outer_momentum: 0.5", SGD(0.7, 0.5, nesterov=True)),
         (
             "",
             "outer: {class_path: BoundedNesterov, init_args: {roles: {'*.w': table}}}",
@@ -51,7 +56,27 @@ def test_a_given_8_and_the_default_stay_apart_when_they_are_saved(tmp_path, kind
         ),
     ],
 )
-def test_a_saved_configuration_keeps_its_rule(tmp_path, header, options, rule):
+def test_a_saved_configuration_has_the_present_rule_unless_it_has_chosen_one(tmp_path, header, options, rule):
     first = opened(tmp_path, header + EIGHT.replace("sync_every: 8", options))
     again = opened(tmp_path, first.parser.dump(first.config))
     assert {sync.outer for cli in (first, again) for sync in cli.trainer.strategy.plan} == {rule}
+
+
+def frozen_strategy(tmp_path, name):
+    """The other options of the file are those of a version of Lightning."""
+    text = zipfile.ZipFile(removed.FILE).read(f"{name}.yaml").decode()
+    trainer = {"strategy": yaml.safe_load(text)["trainer"]["strategy"], "logger": False}
+    return opened(tmp_path, f"{text.splitlines()[0]}\n{yaml.safe_dump({'trainer': trainer})}").trainer.strategy
+
+
+@pytest.mark.parametrize(("name", "evaluate"), [("planned", "auto"), ("planned_options", "consensus")])
+def test_a_configuration_of_the_planner_runs_slow_link_with_its_other_options(tmp_path, name, evaluate):
+    with pytest.warns(UserWarning, match="slow_link"):
+        strategy = frozen_strategy(tmp_path, name)
+    assert (type(strategy), strategy.plan) == (dopt.SlowLinkStrategy, dopt.plans.slow_link())
+    assert strategy.evaluate == evaluate
+
+
+def test_removed_and_moved_classes_of_a_configuration_become_the_present_ones(tmp_path):
+    assert {type(sync.outer) for sync in frozen_strategy(tmp_path, "scaled_nesterov").plan} == {BoundedNesterov}
+    assert isinstance(frozen_strategy(tmp_path, "short_name"), dopt.PipelineStrategy)

@@ -38,7 +38,7 @@ def test_a_run_keeps_its_transport_behind_another_link():
         assert torch.equal(*resumed(gradients(transport="all_gather"), gradients(), link=dopt.Link(0.001)))
 
 
-def test_earlier_defaults_are_only_for_runs_that_began_with_them():
+def test_a_present_state_is_refused_under_another_codec():
     bare = dopt.Plan([dopt.Sync(dopt.Every(2), codec=dopt.Int8(), transport="all_gather")])
     with pytest.raises(ValueError, match=r"another plan \(syncs\[0\]\.codec was Int8, and is ErrorFeedback\);"):
         resumed(bare, dopt.Plan([dopt.Sync(dopt.Every(2), codec=dopt.Int8())]))

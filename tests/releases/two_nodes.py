@@ -12,6 +12,7 @@ import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.topology import Hierarchical
 from tests.releases.archives import FROZEN, contents
+from tests.releases.beginning import Beginning, of_replica
 from tests.releases.families import Net
 from tests.support.trainer_tools import flat, on_ranks, trainer
 
@@ -34,7 +35,7 @@ def with_trainer(strategy, resume, make=Net):
     module = make()
     saver = ModelCheckpoint(".", "saved", every_n_train_steps=SAVED)
     saver.dirpath = "run"  # relative, since it is stored
-    made = trainer(strategy(), num_nodes=2, max_steps=STEPS, callbacks=[saver])
+    made = trainer(strategy(), num_nodes=2, max_steps=STEPS, callbacks=[saver, Beginning()])
     made.fit(module, ckpt_path="run/saved.ckpt" if resume else None)
     return module
 
@@ -43,7 +44,9 @@ def with_attach(plan, resume, make=Net, **options):
     module = make()
     optimizer = module.configure_optimizers()
     with dopt.attach(module, optimizer, plan, **options) as run:
-        for step in range(run.resume("saved.pt"), STEPS):
+        first = run.resume("saved.pt")
+        module.beginning = of_replica(module, [optimizer], first)
+        for step in range(first, STEPS):
             inputs = (torch.arange(8.0).view(2, 4) * (1 + run.global_rank) + step).sin()
             optimizer.zero_grad()
             (module(inputs) - inputs[:, :1]).square().mean().backward()
@@ -71,7 +74,7 @@ RUNS = {
 
 
 def train(folder, resume):
-    """Return for each rank the last weights of each run. A resumed run begins with other weights."""
+    """Return for each rank the last weights and the beginning of each run. A resumed run is made with other weights."""
 
     def job(rank):
         os.environ.update(NODE_RANK=str(rank // 2), LOCAL_RANK=str(rank % 2), LOCAL_WORLD_SIZE="2")
@@ -81,7 +84,9 @@ def train(folder, resume):
             os.chdir(folder / name)
             seed_everything(0, verbose=False)
             torch.manual_seed(int(resume))
-            weights[name] = flat(run(resume)).tolist()
+            module = run(resume)
+            weights[name] = flat(module).tolist()
+            weights.setdefault("beginnings", {})[name] = module.beginning
         return weights
 
     return on_ranks(job, 4, timeout=280)

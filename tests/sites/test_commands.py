@@ -60,8 +60,8 @@ def test_simulate_forecasts_a_hosted_run_whose_download_does_not_follow_its_mach
     assert forecast(2)["averaging"] == "all read all"
 
 
-def test_tune_names_the_capacity_of_a_host_at_home_and_a_bucket(capsys):
-    main(f"tune {HOSTED} --host_mbit 10 -n 6".split())
+def test_a_forecast_names_the_capacity_of_a_host_at_home_and_a_bucket(capsys):
+    main(f"simulate slow_link {HOSTED} --host_mbit 10 -n 6".split())
     assert "these lines are fastest with 2 machines; at a bucket, 6 machines would be" in capsys.readouterr().out
 
 
@@ -70,22 +70,13 @@ def test_tune_names_the_capacity_of_a_host_at_home_and_a_bucket(capsys):
     [
         ("simulate diloco --store host", "forecasts `slow_link` with its default rounds"),
         ("simulate slow_link --store s3 --host_mbit 10", "needs --store host"),
-        ("tune --store host --host_mbit -1", "must be a number of at least 0"),
+        ("simulate slow_link --store host --host_mbit -1", "must be a number of at least 0"),
     ],
 )
 def test_a_hosted_forecast_refuses_in_one_line(words, line, capsys):
     with pytest.raises(SystemExit) as ended:
         main([*words.split(), "--parameters", "1M"])
     assert line in f"{ended.value} {capsys.readouterr().err}"
-
-
-@pytest.mark.slow
-def test_tune_takes_longer_rounds_behind_a_slower_link(capsys):
-    def chosen(mbit):
-        main(f"tune -n 4 --parameters 100M --step_seconds 1 --mbit {mbit} --store s3".split())
-        return int(capsys.readouterr().out.split()[-1])
-
-    assert 8 == chosen(1000) < chosen(50) < chosen(5)
 
 
 @pytest.mark.slow

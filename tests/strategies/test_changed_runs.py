@@ -53,7 +53,7 @@ def fit(rank, strategy, devices, steps, path=None, **options):
         ("gossip", "slow_link", 2, "another plan (syncs was"),
         ("slow_link", "slow_link", 1, "replicas of 2 ranks, which would now span machines"),
         ("pooled", "compressed_ddp", 2, "another plan"),
-        ("distributed_lion", "planned", 2, "another plan"),
+        ("distributed_lion", "adaptive_ddp", 2, "another plan"),
     ],
 )
 def test_it_continues_from_the_mean_model_at_its_place_in_the_data(first, second, devices, words, tmp_path):
@@ -64,7 +64,7 @@ def test_it_continues_from_the_mean_model_at_its_place_in_the_data(first, second
         resumed = fit(rank, second, devices, 12, tmp_path / "saved.ckpt")
         assert torch.equal(resumed.start, stopped.end)
         assert torch.equal(torch.cat(resumed.inputs), torch.cat(whole.inputs[5:]))
-        assert second == "planned" or resumed.trainer.strategy.plan.within == devices
+        assert resumed.trainer.strategy.plan.within == devices
         return resumed.end, resumed.said
 
     ends, said = zip(*on_ranks(job, 4, timeout=280), strict=True)
@@ -85,11 +85,11 @@ def test_the_schedules_of_another_method_do_not_reach_a_run_with_fewer_ranks(tmp
         for name in ("gossip", "slow_link"):
             made = trainer("slow_link", max_steps=8)
             made.fit(Regressor(wide, adam), regression(256), ckpt_path=tmp_path / f"{name}.ckpt")
-            engines[name] = (made.strategy.engine.step, made.strategy.engine.rules.first_edition)
+            engines[name] = made.strategy.engine.step
         return engines
 
     on_ranks(save, 4, timeout=200)
-    assert on_ranks(resume, timeout=200)[0] == {"gossip": (3, False), "slow_link": (8, False)}
+    assert on_ranks(resume, timeout=200)[0] == {"gossip": 3, "slow_link": 8}
 
 
 def test_clipping_does_not_keep_a_run_from_continuing_exactly_on_other_nodes(tmp_path):

@@ -122,8 +122,8 @@ import unified
 unified.Fabric(strategy="gossip", accelerator="cpu")
 unified.Trainer(strategy="gossip", accelerator="cpu")
 """,
-    "an earlier module": """
-from lightning_dopt.schedules import Every
+    "a module of the package": """
+from lightning_dopt.sync.schedules import Every
 from lightning_dopt import *
 assert Sync(when=Every(2))
 """,
@@ -132,7 +132,17 @@ import lightning_dopt
 import torch
 with open("codec.pt", "rb") as file:
     assert torch.load(file) == lightning_dopt.Int8()
-assert torch.load is torch.serialization.load
+assert torch.load.__wrapped__ is torch.serialization.load
+""",
+    "a component with an earlier path": """
+import io
+import zipfile
+import lightning_dopt
+import torch
+from tests.releases.archives import FROZEN
+stored = torch.load(io.BytesIO(zipfile.ZipFile(FROZEN / "format0" / "states.zip").read("states.pt")))
+plan = torch.load(io.BytesIO(bytes(stored["pickles"]["schedules"].tolist())), weights_only=False)
+assert plan.syncs[0].when == lightning_dopt.Until(4, lightning_dopt.Every(2))
 """,
 }
 

@@ -12,6 +12,7 @@ from torch import nn
 import lightning_dopt as dopt
 from lightning_dopt import plans, strategies
 from lightning_dopt._utils.identity import identity
+from lightning_dopt.checkpoints.format import FORMAT, stamp
 from lightning_dopt.lightning import StrategyRegistry
 from lightning_dopt.strategies.base.machines import Machines, crosses_by_gloo
 from lightning_dopt.strategies.base.replicas import Replicas
@@ -28,8 +29,12 @@ def facts(nodes=2, devices=2, clip=None):
     return Facts(Machines(nodes, devices), module(), clip, settled.EXAMPLES)
 
 
+def of_release(key):
+    return Stored({"format": 5, "plan": "", "identity": {"plan": released()[key]}})
+
+
 def stored(plan):
-    return Stored(identity(plan), (5,))
+    return Stored(stamp(plan=plan))
 
 
 def as_of_0_6(plan):
@@ -62,6 +67,13 @@ def test_each_name_runs_the_plan_of_the_release_in_the_trainer_and_in_other_loop
             assert as_of_0_6(plan) == released(settled.FILE_OF_0_6)[f"{name} {nodes} {devices} {clip}"]
 
 
+def test_each_name_runs_the_plan_of_the_newest_release():
+    for key, plan in released(settled.FILE_OF_0_8).items():
+        name, nodes, devices, clip = key.split()
+        run = facts(int(nodes), int(devices), None if clip == "None" else float(clip))
+        assert identity(settle(given_by(StrategyRegistry.get(name)), run)) == plan, key
+
+
 @pytest.mark.parametrize("name", settled.NEW_IN_0_7)
 def test_each_later_name_runs_the_plan_of_its_release(name):
     for (nodes, devices), clip in itertools.product(settled.LAYOUTS, settled.CLIPS):
@@ -73,7 +85,7 @@ def test_each_later_name_runs_the_plan_of_its_release(name):
 def test_a_resume_on_any_layout_recovers_the_stored_plan_unless_its_replicas_would_span_machines(name):
     given = given_by(StrategyRegistry.get(name))
     for before, now, clip in itertools.product(settled.LAYOUTS, settled.LAYOUTS, settled.CLIPS):
-        begun = Stored(released()[f"{name} {before[0]} {before[1]} {clip}"], (5,))
+        begun = of_release(f"{name} {before[0]} {before[1]} {clip}")
         run = replace(facts(*now, clip), examples=None)
         assert as_released(settle(given, run, begun)) == begun.identity
         spans = begun.within == 2 and now == (4, 1)
@@ -88,8 +100,8 @@ def test_gossip_averages_an_eighth_of_a_model_at_a_time_unless_it_began_otherwis
     new = settle(given, run)
     assert (new.within, new.syncs[0].what.bucket_mb) == (2, 2.0)
     assert settle(given, run, stored(new)) == new
-    assert not obstacle(given, run, Stored({"plan": repr(new)}))
-    earlier = Stored(released()["gossip 2 2 None"], (5,))
+    assert not obstacle(given, run, Stored({"format": FORMAT, "plan": repr(new)}))
+    earlier = of_release("gossip 2 2 None")
     assert as_released(settle(given, run, earlier)) == earlier.identity
 
 

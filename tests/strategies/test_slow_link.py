@@ -9,7 +9,6 @@ import warnings
 import pytest
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning_dopt._earlier.defaults import of_format
 from torch import nn
 
 import lightning_dopt as dopt
@@ -72,12 +71,6 @@ def test_the_outer_gain_does_not_resonate_with_inner_momentum(optimizer):
     ddp = loss(dopt.Plan([dopt.Sync(what="gradients")]))
     same_gain = dopt.Sync(dopt.Every(8), outer=dopt.Nesterov(1.2, 0.5), apply=dopt.Delay(2), isotropic=True)
     assert loss(plans.slow_link()) < 2 * ddp < loss(dopt.Plan([same_gain])) / 10
-
-
-@pytest.mark.parametrize("options", [{}, {"within": 2}, {"sync_every": 4, "overlap": 0}])
-def test_the_same_call_made_the_streaming_rule_in_format_3(options):
-    assert of_format(3, plans.slow_link(**options)) == plans.slow_link(**options, outer_lr=0.7)
-    assert of_format(5, plans.slow_link(**options)) == plans.slow_link(**options)
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_dopt as dopt
+from lightning_dopt.checkpoints import format as formats
 from lightning_dopt.strategies.base import embeddings
 from tests.support.trainer_tools import Trace, flat, on_ranks, trainer
 
@@ -138,7 +139,7 @@ def test_what_would_change_the_steps_is_refused_before_the_first() -> None:
 
 
 def test_dion_leaves_tables_to_the_optimizer_whatever_their_names(tmp_path: Path) -> None:
-    """A run that began with matrix steps for them continues so."""
+    """Also in a run of an earlier release that began with matrix steps for them."""
 
     class Unnamed(NextLetter):
         def __init__(self) -> None:
@@ -163,11 +164,12 @@ def test_dion_leaves_tables_to_the_optimizer_whatever_their_names(tmp_path: Path
         torch.testing.assert_close(dion.shared.weight, ddp.shared.weight)
         torch.testing.assert_close(dion.output.weight, ddp.output.weight)
         assert not torch.allclose(dion.blocks[0].weight, ddp.blocks[0].weight)
-        with mock.patch.object(embeddings, "tables", return_value=[]):
-            whole = flat(fitted("dion", 3).lightning_module)
-            fitted("dion", 2).save_checkpoint(tmp_path / "earlier.ckpt")
-        with pytest.warns(UserWarning, match="continues as it began") if rank == 0 else nullcontext():
-            assert torch.equal(flat(fitted("dion", 3, tmp_path / "earlier.ckpt").lightning_module), whole)
+        with mock.patch.object(embeddings, "tables", return_value=[]), mock.patch.object(formats, "FORMAT", 5):
+            earlier = fitted("dion", 2)
+            earlier.save_checkpoint(tmp_path / "earlier.ckpt")
+        with pytest.warns(UserWarning, match="begin again") if rank == 0 else nullcontext():
+            resumed = fitted("dion", 3, tmp_path / "earlier.ckpt")
+        assert resumed.strategy.plan == fitted("dion", 1).strategy.plan != earlier.strategy.plan
         fitted("dion", 2).save_checkpoint(tmp_path / "new.ckpt")
         resumed = fitted("dion", 3, tmp_path / "new.ckpt")
         assert torch.equal(flat(resumed.lightning_module), flat(fitted("dion", 3).lightning_module))

@@ -14,7 +14,6 @@ from lightning_dopt.outer import roles_of
 from lightning_dopt.outer.inner import inner_kind
 from lightning_dopt.outer.shaping import Sender, is_vocabulary
 from lightning_dopt.strategies.base.weight_copies import CopiesOfWeights
-from lightning_dopt.strategies.planned.facts import is_pretrained
 from tests.sweeps import lists
 from tests.sweeps.cases import next_token
 
@@ -72,7 +71,6 @@ class TestOnPretrainedModels:
     @pytest.mark.parametrize("pretrained", [True, False])
     def test_trained_weights(self, load, pretrained):
         model, _ = load(pretrained)
-        assert is_pretrained(model) == pretrained
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             lowrank.convert(model, "factored", rank=8)

@@ -1,4 +1,8 @@
-"""Forecast the cost of a plan, before training."""
+"""Forecast the cost of a plan, before training: ``lightning_dopt.forecast.forecast`` is ``dopt simulate`` in Python.
+
+With ``--devices``, so many ranks share the link of a machine, only the bytes that leave it count, and the method has the defaults
+of its name. ``--within`` sets the ranks of a replica. Very large runs are answered by a closed form, and the output says so.
+"""
 
 from lightning_dopt.engine.forecast.cost import Forecast, Shapes, forecast, square_layers
 

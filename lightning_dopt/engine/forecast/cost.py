@@ -117,8 +117,7 @@ def forecast(
     Messages of a budget are assumed to keep their first size
     (:attr:`Forecast.replanned`), and a schedule that measures (``Drifted``) to sync whenever it may, which costs most.
 
-    The time of gradients is an upper bound: nothing travels during the backward pass, and each bucket pays the latency. The
-    planner counts the overlap, and the buckets that travel together.
+    The time of gradients is an upper bound: nothing travels during the backward pass, and each bucket pays the latency.
 
     Args:
         plan: The plan.

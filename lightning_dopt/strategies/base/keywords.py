@@ -69,15 +69,10 @@ class SlowLinkOptions(PooledOptions, total=False):
     outer_momentum: float | None
 
 
-class PlannedOptions(PlanOptions, total=False):
-    """The further options of ``PlannedStrategy``."""
-
-    offload: Offload
-
-
-class OptionsButWithin(PlannedOptions, total=False):
+class OptionsButWithin(PlanOptions, total=False):
     """The options of ``ReplicaStrategy``, except ``plan`` and ``within``."""
 
+    offload: Offload
     link: Link | None
     evaluate: Literal["auto", "consensus", "anchor", "local"]
 

@@ -160,7 +160,7 @@ class ShardedCheckpoints:
                 buffer.copy_(mine["buffers"][name])
 
     def _restore_own(self, main: Main, entry: State, checkpoint: State) -> None:
-        """Add this rank's file. Checkpoints of format 1 have such files only with ``between``, and only its state in them."""
+        """Add this rank's file. It may hold only the state of ``between``."""
         s, nodes = self.strategy, entry.get("nodes") or {}
         assert s.lightning_module is not None
         tag, size = entry.get("ranks", nodes.get("tag")), entry.get("world_size", nodes.get("ranks"))

@@ -99,7 +99,7 @@ class ZerothOrderCheckpoints:
             )
             return main
         self.measured = mine["losses"], mine["inputs"]
-        self.ledger = mine.get("ledger")  # files of earlier releases have none
+        self.ledger = mine.get("ledger")
         main["loops"] = mine["loops"]
         self.resume.load_state(mine["resume"], main)
         return main

@@ -8,7 +8,6 @@ import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.comm.ledger import all_reduce_bytes
 from lightning_dopt.engine.forecast import forecast
-from lightning_dopt.strategies.planned.planner import choose
 from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
 
 PLANS = {
@@ -66,20 +65,3 @@ def test_the_total_is_that_of_a_trainer():
         told = forecast(PLANS[name], 2, shapes, steps, validate_every=every)
         assert 0 <= total - outside - told.total_bytes < 500, (name, steps, every)
         assert outside < 45_000, (name, steps, every)
-
-
-@pytest.mark.slow
-def test_the_planner_has_the_totals_of_forecasts():
-    shapes = {f"layer{k}": (500, 500) for k in range(4)}
-    link = dopt.Link(20, 25)
-    for candidate in choose(2, shapes, 250, link, 0.1).candidates:
-        evaluate = "auto" if candidate.method == "slow_link" else "consensus"
-        told = forecast(candidate.plan, 2, shapes, 250, link, 0.1, evaluate=evaluate)
-        assert candidate.final_bytes == told.mean_bytes
-        if candidate.method == "adaptive_ddp":
-            # The planner counts the settled codec, which a run takes after four steps in eight bits.
-            start = forecast(plans.compressed_ddp(), 2, shapes, 4).total_bytes
-            assert told.total_bytes == pytest.approx(start + 246 * candidate.bytes_per_step, rel=1e-3)
-            continue
-        round_ = candidate.options.get("sync_every", 1) * candidate.bytes_per_step
-        assert abs(candidate.total_bytes - told.total_bytes) <= max(round_, 1e-3 * told.total_bytes)

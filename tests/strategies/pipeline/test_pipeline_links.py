@@ -169,13 +169,12 @@ def test_memory_does_not_grow_with_the_data_unlike_that_of_aqsgd() -> None:
     assert held(AQSGD(TOP), 9) == 9 * 8 * 16
 
 
-@pytest.mark.parametrize(("variant", "compresses"), [("FU", True), ("FC", False)])
-def test_another_shape_is_sent_densely_by_fu_and_in_earlier_runs(variant: Any, compresses: bool) -> None:
-    link = Clapping(variant, 0.5, TOP)
+def test_another_shape_is_sent_densely_by_fu() -> None:
+    link = Clapping("FU", 0.5, TOP)
     ends: tuple[dict[int, Tensor], dict[int, Tensor]] = ({}, {})
     for rows in (8, 8, 5):
         x = torch.randn(rows, 16)
-        got, nbytes = send(link, x, *ends, MessageInfo(0, False, compresses_new_shapes=compresses))
+        got, nbytes = send(link, x, *ends, MessageInfo(0, False))
     assert got.equal(x)
     assert nbytes == x.nbytes
 
@@ -203,8 +202,7 @@ def test_aqsgd_remembers_a_sample_that_comes_with_other_padding() -> None:
     assert send(link, x[:, :4], *ends, info)[0].equal(x[:, :4])
 
 
-@pytest.mark.parametrize("is_earlier", [False, True])
-def test_a_resumed_run_treats_new_shapes_as_it_began(is_earlier: bool) -> None:
+def test_a_resumed_run_compresses_new_shapes() -> None:
     def pipeline() -> SimulatedPipeline:
         link = Clapping("FC", 0.5, Int4())
         return SimulatedPipeline(cut(net(), 2), gpipe(2, 1), lambda y, _: y.square().mean(), activation_link=link)
@@ -212,13 +210,10 @@ def test_a_resumed_run_treats_new_shapes_as_it_began(is_earlier: bool) -> None:
     first, resumed = pipeline(), pipeline()
     first.step((torch.randn(8, 16),))
     state = first.state_dict()
-    if is_earlier:
-        for rank in state.values():
-            del rank["compresses_new_shapes"]
     resumed.load_state_dict(state)
     resumed.step((torch.randn(6, 16),))
     sent = resumed.runners[0].p2p.ledger.entry("activations").bytes
-    assert sent == (6 * 16 * 4 if is_earlier else Int4().payload_bytes((6, 16)))
+    assert sent == Int4().payload_bytes((6, 16))
 
 
 def test_aqsgd_is_its_recursion_by_sample() -> None:
