@@ -12,7 +12,7 @@ from lightning_dopt.checkpoints import addresses, own_paths, replica_files, whol
 from lightning_dopt.checkpoints.disks import Disks
 from lightning_dopt.checkpoints.shard_folders import META
 from lightning_dopt.errors import as_refusal
-from lightning_dopt.lightning import ModelCheckpoint, OnExceptionCheckpoint, TrainerFn, rank_zero_warn
+from lightning_dopt.lightning import ModelCheckpoint, OnExceptionCheckpoint
 
 
 class _LastReport(NamedTuple):
@@ -35,36 +35,6 @@ def last_at_address(trainer: Any) -> str | None:
         names = {saver.CHECKPOINT_NAME_LAST + saver.FILE_EXTENSION, *whole_files.names(folder)}
         found += [os.path.join(folder, name) for name in names if re.fullmatch(_pattern_of_last(saver), name)]
     return _newest(found)
-
-
-def _newest_of_any_name(trainer: Any) -> str | None:
-    """The newest checkpoint of any name in the callbacks' folders, or else in those of the logger's earlier versions."""
-    savers = [(saver, folder) for saver, folder in _savers(trainer) if not saver.save_weights_only]
-    newest = _newest([path for saver, folder in savers for path in _candidates(saver, folder)])
-    if newest is not None:
-        return newest
-    for saver, folder in savers:
-        for earlier in _earlier_versions(folder):
-            newest = _newest(_candidates(saver, earlier))
-            if newest is not None:
-                return newest
-    return None
-
-
-def _earlier_versions(folder: str) -> list[str]:
-    """Return the folders of earlier starts, the latest first: a logger counts its version up at each start."""
-    match = re.fullmatch(r"(.*version_)(\d+)(.checkpoints)", folder)
-    if match is None:
-        return []
-    prefix, version, suffix = match.groups()
-    return [f"{prefix}{number}{suffix}" for number in reversed(range(int(version)))]
-
-
-def _candidates(saver: Any, folder: str) -> list[str]:
-    """Return the paths in a folder that a callback may have saved."""
-    # After a kill in whole_files.exchange(), a checkpoint may exist only with this suffix.
-    names = {name.removesuffix(".before") for name in whole_files.names(folder)}
-    return [os.path.join(folder, name) for name in names if name.endswith(saver.FILE_EXTENSION)]
 
 
 def _newest(paths: list[str]) -> str | None:
@@ -128,18 +98,7 @@ def agree(disks: Disks, paths: own_paths.OwnPaths, path: Any, trainer: Any, want
             return report.path
 
     _refuse_lost_main_file(reports)
-    if not wants_last or trainer.state.fn != TrainerFn.FITTING:
-        return None
-
-    def search_on_first_rank() -> str | None:
-        if disks.ranks.global_rank != min(reports):
-            return None
-        return _newest_of_any_name(trainer)
-
-    found = disks.agreed_on("cannot list checkpoints", search_on_first_rank)
-    if found:
-        rank_zero_warn(f"ckpt_path='last' resumes from {found}, the newest checkpoint; remove ckpt_path for a new run")
-    return found
+    return None
 
 
 def _refuse_lost_main_file(reports: dict[int, _LastReport]) -> None:

@@ -34,6 +34,7 @@ class Tag(IntEnum):
     PLAIN_DATA = 2**29
     REDUCTION = 2**29 + 1
     BROADCAST = 2**29 + 2
+    LOGGED_VALUE = 2**29 + 3
 
 
 def is_by_gloo(tensor: Tensor, group: dist.ProcessGroup | None = None) -> bool:

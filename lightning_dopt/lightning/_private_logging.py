@@ -14,9 +14,6 @@ from torch import Tensor
 from lightning_dopt._utils.patch import patched, wrap
 from lightning_dopt.lightning import ModelCheckpoint, Timer
 
-_DICTIONARIES = {"callback": "_callback_metrics", "log": "_logged_metrics", "pbar": "_progress_bar_metrics"}
-"""The attributes of Lightning's logger connector that hold each kind of metrics."""
-
 
 class SyncedValue:
     """A number that is logged with ``sync_dist=True`` among all ranks."""
@@ -26,8 +23,7 @@ class SyncedValue:
         meta = result.meta
         self.key = f"{meta.fx}.{meta.name}"
         """The hook, the number of its loader if there are several, and the name."""
-        self.names = {meta.name, meta.forked_name(True)}
-        """The names of a step's value in ``callback_metrics``."""
+        self.name: str = meta.name
         self.operation: str = meta.sync.op
 
     @property
@@ -38,6 +34,14 @@ class SyncedValue:
     @of_step.setter
     def of_step(self, value: Tensor) -> None:
         self._result._forward_cache = value
+
+    def drop_step(self, trainer: Any) -> None:
+        """Leave this step without the value. That of an earlier step goes too, so that no code takes it for this one's."""
+        self._result._forward_cache = None
+        connector = trainer._logger_connector
+        for metrics in (connector._callback_metrics, connector._logged_metrics, connector._progress_bar_metrics):
+            metrics.pop(self.name, None)
+            metrics.pop(self._result.meta.forked_name(True), None)
 
     @property
     def totals(self) -> list[Tensor]:
@@ -74,7 +78,7 @@ def take_step_values(stack: ExitStack, trainer: Any, take: Callable[[SyncedValue
 
 
 def take_epoch_values(
-    stack: ExitStack, trainer: Any, take: Callable[[list[SyncedValue]], None], end: Callable[[list[SyncedValue]], None]
+    stack: ExitStack, trainer: Any, take: Callable[[list[SyncedValue]], object], end: Callable[[list[SyncedValue]], None]
 ) -> None:
     """Hand over the values of an epoch or a validation together, where Lightning would reduce them one by one.
 
@@ -110,61 +114,12 @@ def around_step_row(stack: ExitStack, trainer: Any, call: Callable[[Callable[[],
     wrap(stack, trainer._logger_connector, "update_train_step_metrics", call)
 
 
-def replace_metrics(stack: ExitStack, trainer: Any, convert: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
-    """Convert the dictionaries behind ``callback_metrics``, ``logged_metrics`` and ``progress_bar_metrics``, also new ones."""
-    connector = trainer._logger_connector
-
-    def replace(convert: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
-        for name in _DICTIONARIES.values():
-            setattr(connector, name, convert(getattr(connector, name)))
-
-    def reset(usual: Callable[[], None]) -> None:
-        usual()
-        replace(convert)
-
-    replace(convert)
-    wrap(stack, connector, "reset_metrics", reset)
-    stack.callback(replace, dict)
-
-
-def publish(trainer: Any, values: list[SyncedValue]) -> None:
-    """Replace the copies that Lightning has made of some values of the last training step."""
-    names = {name for value in values for name in value.names}
-    metrics = trainer.fit_loop.epoch_loop._results.metrics(True)
-    for kind, attribute in _DICTIONARIES.items():
-        copy = getattr(trainer._logger_connector, attribute)
-        copy.update({name: value for name, value in metrics[kind].items() if name in names})
-
-
-def accumulates(trainer: Any) -> bool:
-    """Return whether the present training batch ends without an optimizer step, by ``accumulate_grad_batches``."""
-    return bool(trainer.lightning_module.automatic_optimization and trainer.fit_loop._should_accumulate())
-
-
 def row_is_due(trainer: Any) -> bool:
     """Return whether the count of steps asks for a row after this batch. Lightning also writes one if ``should_stop`` is set."""
     period = trainer.log_every_n_steps
     is_due = period > 0 and (trainer.fit_loop.epoch_loop._batches_that_stepped + 1) % period == 0
-    return bool(is_due or trainer.fast_dev_run) and not accumulates(trainer)
-
-
-def step_row(trainer: Any) -> dict[str, Any]:
-    """Return what Lightning would write after this batch; nothing if it writes no row."""
-    connector = trainer._logger_connector
-    if not connector.should_update_logs or accumulates(trainer):
-        return {}
-    return dict(connector.metrics["log"])
-
-
-def write_row(trainer: Any, row: dict[str, Any], step: int) -> None:
-    """Give the loggers a row of an earlier step."""
-    trainer._logger_connector.log_metrics(row, step)
-
-
-def save_periods(trainer: Any) -> list[int]:
-    """Return the ``every_n_train_steps`` of the callbacks that have it."""
-    periods = [getattr(callback, "_every_n_train_steps", 0) for callback in trainer.checkpoint_callbacks]
-    return [period for period in periods if period]
+    accumulates = trainer.lightning_module.automatic_optimization and trainer.fit_loop._should_accumulate()
+    return bool(is_due or trainer.fast_dev_run) and not accumulates
 
 
 def clock_question(caller: FrameType) -> tuple[object, float, bool] | None:

@@ -1,23 +1,18 @@
-"""Values with ``sync_dist=True`` are DDP's wherever they are written or read, and no rank reduces them alone."""
+"""Values with ``sync_dist=True`` are DDP's, whenever and however they are written or read."""
 
-import copy
 import csv
-import io
 import re
-import warnings
 from datetime import timedelta
 
 import pytest
-import torch
 import torch.distributed as dist
-from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 
 import lightning_dopt as dopt
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.strategies.base import strategy as base_strategy
 from lightning_dopt.strategies.base import time_limits
-from lightning_dopt.strategies.replica import logged_values
-from lightning_dopt.strategies.replica.metric_reads import MetricReads
 from tests.support.clock import virtual_time
 from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
 
@@ -90,13 +85,13 @@ def run(strategy, folder, options, reads_batches=False):
 @pytest.mark.parametrize("reads_batches", [False, True])
 def test_all_that_is_written_or_read_is_exact(options, reads_batches, tmp_path):
     def job(_):
-        strategies = ["ddp", "slow_link", dopt.SlowLinkStrategy(sync_dist="always")]
+        strategies = ["ddp", "slow_link", "adaptive_ddp"]
         return [run(strategy, tmp_path / str(k), options, reads_batches) for k, strategy in enumerate(strategies)]
 
-    (control, deferred, always), (_, of_other_rank, _) = on_ranks(job, timeout=200)
-    assert always == control
-    assert deferred == control
-    assert deferred == of_other_rank
+    (control, by_rounds, by_steps), (_, of_other_rank, _) = on_ranks(job, timeout=200)
+    assert by_steps == control
+    assert by_rounds == control
+    assert by_rounds == of_other_rank
 
 
 class Counts(Regressor):
@@ -118,19 +113,13 @@ class Counts(Regressor):
 
 
 def fit(module, strategy=None, **options):
-    """Return the Trainer, the steps in which the logged values were exchanged, and the warnings about them."""
-    exchange, steps = logged_values.LoggedValues._exchange, set()
-
-    def counted(self, *arguments):
-        steps.add(self._trainer.fit_loop.total_batch_idx + 1)
-        return exchange(self, *arguments)
-
+    """Return the Trainer, and the last line of the fit."""
+    lines = []
     made = trainer(strategy or dopt.DiLoCoStrategy(4), **{"max_steps": 40, "limit_val_batches": 0} | options)
-    with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
-        patch.setattr(logged_values.LoggedValues, "_exchange", counted)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(base_strategy, "rank_zero_info", lines.append)
         made.fit(module, regression(320))
-    return made, sorted(steps), [each for each in said if re.search("sync_dist|collective", str(each.message))]
+    return made, lines[-1]
 
 
 def rows_in(folder, name):
@@ -139,98 +128,71 @@ def rows_in(folder, name):
     return {int(row["step"]) + 1: float(row[name]) for row in rows if row.get(name)}
 
 
-FIRST = list(range(1, logged_values.FIRST_BATCHES + 1))
-
-
 @pytest.mark.slow
 @pytest.mark.smoke
-def test_only_what_is_read_costs_a_wait():
-    def read_from(first, rank):
-        def read(module):
-            if module.global_rank == rank and module.global_step >= first:
-                module.seen[module.global_step] = float(module.trainer.callback_metrics["a"])
-
-        return read
-
-    def job(rank):
-        options = {"log_every_n_steps": 20, "enable_progress_bar": True}
-        assert fit(Counts(logs=lambda _: ()), **options)[1:] == ([1, 40], [])
-        assert fit(Counts(), **options)[1:] == ([*FIRST, 20, 40], [])
-
-        early = Counts(read_from(logged_values.FIRST_BATCHES, rank=1))
-        assert fit(early, **options)[1:] == (list(range(1, 41)), [])
-        assert all(value == 2 * step for step, value in early.seen.items())
-
-        announces = Callback()
-        announces.monitor = "b"
-        assert fit(Counts(), callbacks=[announces] * rank, **options)[1:] == (list(range(1, 41)), [])
-
-        late = Counts(read_from(22, rank=1))
-        _, steps, said = fit(late, **options)
-        assert steps == [*FIRST, 20, *range(23, 41)]
-        assert all(value == 2 * step for step, value in late.seen.items() if step > 23)
-        lines = [(each.filename, "'a'" in str(each.message), "'b'" in str(each.message)) for each in said]
-        assert lines == ([(__file__, True, False)] if rank == 0 else [])
-        return len(early.seen), len(late.seen)
-
-    assert on_ranks(job) == [(0, 0), (31, 19)]
-
-
-READS = {
-    "index": lambda metrics: metrics["a"],
-    "get": lambda metrics: metrics.get("a"),
-    "pop": lambda metrics: metrics.pop("a"),
-    "items": lambda metrics: list(metrics.items()),
-    "values": lambda metrics: list(metrics.values()),
-    "dict": dict,
-    "unpacked": lambda metrics: {**metrics},
-    "update": lambda metrics: {}.update(metrics),
-    "union": lambda metrics: [metrics | {}],
-    "right union": lambda metrics: [{} | metrics],
-    "copy": lambda metrics: metrics.copy(),
-    "deepcopy": copy.deepcopy,
-    "text": lambda metrics: f"{metrics}",
-}
-
-
-@pytest.mark.parametrize("way", READS)
-def test_each_way_to_read_is_noticed(way):
-    reads = MetricReads()
-    reads.waiting["a"] = True
-    metrics = reads.watched({"a": 1.0})
-    assert ("a" in metrics, list(metrics), metrics.get("b")) == (True, ["a"], None)
-    assert not reads.has_news
-    READS[way](metrics)
-    assert [(name, was_old) for name, was_old, _ in reads.take()] == [("a", True)]
-
-
-def test_metrics_in_a_checkpoint_load_with_weights_only():
-    torch.save({"metrics": MetricReads().watched({"a": 1.0})}, file := io.BytesIO())
-    assert torch.load(io.BytesIO(file.getvalue()), weights_only=True) == {"metrics": {"a": 1.0}}
-
-
-@pytest.mark.slow
-@pytest.mark.smoke
-def test_names_may_depend_on_the_rank_and_the_batch(tmp_path):
-    def read_all(module):
-        module.seen[module.global_step] = of_module(module.trainer.callback_metrics)
-
-    ways = {
-        "one rank": (lambda module: "a" * (module.global_rank == 0), {20: 20, 40: 40}),
-        "other orders": (lambda module: "ab" if module.global_rank else "ba", {20: 40, 40: 80}),
-        "other numbers": (lambda module: "abc"[: 1 + module.global_step * module.global_rank % 3], {20: 40, 40: 80}),
-        "late": (lambda module: "a" * (module.global_step >= 13), {20: 40, 40: 80}),
-        "only in rows": (lambda module: "a" * (module.global_step % 20 == 19), {20: 40, 40: 80}),
-    }
+@pytest.mark.parametrize("strategy", ["slow_link", "fast_gossip", "adaptive_ddp"])
+def test_a_late_read_on_one_rank_gets_the_mean_of_its_step(strategy):
+    def read(module):
+        made = module.trainer
+        if module.global_step == 1:
+            module.kept = made.callback_metrics
+        if module.global_step == 23 and module.global_rank == 1:
+            module.seen["kept"] = float(module.kept["a"]) + 2  # Lightning fills it after the hooks
+            module.seen["bar"] = made.progress_bar_callback.get_metrics(made, module)["a"]
+            dictionaries = (made.callback_metrics, made.logged_metrics, made.progress_bar_metrics)
+            module.seen["read"] = [(type(each), float(each["a"])) for each in dictionaries]
 
     def job(_):
-        for name, (logs, rows) in ways.items():
-            for k, after_batch in enumerate((lambda _: None, read_all)):
-                logger = CSVLogger(tmp_path / f"{name}{k}", "", "")
-                fit(Counts(after_batch, logs), logger=logger, log_every_n_steps=20)
-                assert rows_in(tmp_path / f"{name}{k}", "a") == rows, name
+        module = Counts(read)
+        fit(module, strategy, max_steps=24, enable_progress_bar=True)
+        return module.seen
 
-    on_ranks(job, timeout=200)
+    assert on_ranks(job) == [{}, {"kept": 46, "bar": 46, "read": [(dict, 46)] * 3}]
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_the_last_line_names_an_option_that_keeps_only_the_rows(tmp_path):
+    def read(module):
+        made = module.trainer
+        for metrics in (made.callback_metrics, made.logged_metrics, made.progress_bar_metrics):
+            if "a" in metrics:
+                module.seen.setdefault(module.global_step, []).append(float(metrics["a"]))
+
+    def job(_):
+        option = 'sync_dist="logged"'
+        assert option in fit(Counts(), max_steps=4)[1]
+        assert option not in fit(Counts(logs=lambda _: ()), max_steps=4)[1]
+        module = Counts(read)
+        strategy = dopt.DiLoCoStrategy(4, sync_dist="logged")
+        assert option not in fit(module, strategy, logger=CSVLogger(tmp_path, "", ""), log_every_n_steps=15)[1]
+        return module.seen, rows_in(tmp_path, "a")
+
+    assert on_ranks(job) == [({15: [30] * 3, 30: [60] * 3}, {15: 30, 30: 60})] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_the_values_of_steps_are_matched_by_name():
+    class Orders(Regressor):
+        def training_step(self, batch, index):
+            scores = [{"cat": 1.0, "dog": 5.0, "hen": 4.0}, {"dog": 7.0, "cow": 9.0, "cat": 3.0}][self.global_rank]
+            self.log_dict(scores, sync_dist=True)
+            return self.loss(batch)
+
+    def job(_):
+        return [of_module(fit(Orders(), name, max_steps=3)[0].callback_metrics) for name in ("slow_link", "adaptive_ddp")]
+
+    assert on_ranks(job) == [[{"cat": 2, "dog": 6, "hen": 4}] * 2, [{"cat": 2, "dog": 6, "cow": 9}] * 2]
+
+
+@pytest.mark.slow
+def test_a_value_that_one_rank_adds_is_not_mixed_with_the_next_step():
+    def job(rank):
+        with pytest.raises(RefusalError, match="rank 1 has logged more values than rank 0 in batch 0"):
+            fit(Counts(logs=lambda _: "ab"[: 1 + rank]), dopt.DiLoCoStrategy(20))
+
+    on_ranks(job)
 
 
 @pytest.mark.slow
@@ -267,13 +229,13 @@ def test_one_rank_may_ask_to_stop_and_no_row_has_an_old_value(tmp_path):
 
     def job(_):
         logger = CSVLogger(tmp_path / str(len(ranks)), "", "")
-        made, _, said = fit(Stops(stop), logger=logger, log_every_n_steps=15, max_steps=99, min_epochs=2 - len(ranks))
-        return made.global_step, rows_in(tmp_path / str(len(ranks)), "a"), len(said)
+        made, _ = fit(Stops(stop), logger=logger, log_every_n_steps=15, max_steps=99, min_epochs=2 - len(ranks))
+        return made.global_step, rows_in(tmp_path / str(len(ranks)), "a")
 
     ranks = [0]
-    assert on_ranks(job) == [(40, {15: 30, 30: 60, 40: 80}, 0)] * 2
+    assert on_ranks(job) == [(40, {step: 2 * step for step in range(13, 41)})] * 2
     ranks = [0, 1]
-    assert on_ranks(job) == [(13, {13: 26}, 0)] * 2
+    assert on_ranks(job) == [(13, {13: 26})] * 2
 
 
 @pytest.mark.slow

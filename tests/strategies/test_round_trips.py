@@ -5,16 +5,15 @@ from collections import Counter
 from datetime import timedelta
 
 import pytest
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import ModelCheckpoint
 
 import lightning_dopt as dopt
-from lightning_dopt.strategies.replica.logged_values import FIRST_BATCHES
 from tests.support.round_trips import RoundTrips
 from tests.support.trainer_tools import Regressor, adam, on_ranks, regression, trainer
 
 pytestmark = pytest.mark.slow
 STEPS, LOGGED = 40, 25
-ORDINARY = range(FIRST_BATCHES + 1, STEPS)
+ORDINARY = range(11, STEPS)
 
 
 class Library(Regressor):
@@ -42,21 +41,23 @@ def test_ordinary_steps_wait_for_no_round_trip(devices, tmp_path):
         module.logs_until = logs_until
         trips.watch(module.net)
         size = {"num_nodes": 4 // devices, "max_steps": STEPS, "log_every_n_steps": LOGGED, "limit_val_batches": 0}
-        trainer(name, devices, **size, **options).fit(module, regression(1024))
+        made = trainer(name, devices, **size, **options)
+        made.strategy.sync_dist = "logged"
+        made.fit(module, regression(1024))
         return blocking(trips)
 
     def job(rank):
         place(rank, devices)
         trips = RoundTrips()
         for name in ("slow_link", "pooled"):
-            callbacks = [EarlyStopping("part1"), ModelCheckpoint(tmp_path, train_time_interval=timedelta(hours=9))]
-            # The values of the logger's row come from three ranks.
-            assert fit(trips, name, callbacks=callbacks, max_time={"hours": 9}) == {LOGGED: 3}, name
+            callbacks = [ModelCheckpoint(tmp_path, train_time_interval=timedelta(hours=9))]
+            # The five values of the logger's row come from three ranks.
+            assert fit(trips, name, callbacks=callbacks, max_time={"hours": 9}) == {LOGGED: 15}, name
             flags = [wait for wait in trips.waits if wait.kind.startswith("alltoall") and wait.started in ORDINARY]
             assert {wait.hidden_by for wait in flags} == {2}
         # Neighbors agree with all others before every 32nd step.
         for name in ("gossip", "fast_gossip"):
-            assert fit(trips, name) == {1: {LOGGED: 3, 31: 1}, 2: {LOGGED: 3}}[devices], name
+            assert fit(trips, name) == {1: {LOGGED: 15, 31: 1}, 2: {LOGGED: 15}}[devices], name
         # Gradients cannot be hidden. They take two phases between four machines and one between two, and flags go with them.
         for name in ("compressed_ddp", "adaptive_ddp"):
             of_gradients = fit(trips, name, logs_until=0)

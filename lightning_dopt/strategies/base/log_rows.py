@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from lightning_dopt.lightning import LightningModule, _private, _private_logging
+from lightning_dopt.lightning import LightningModule, _private
 
 _TOTAL = "comm/total_bytes"
 
@@ -119,50 +119,6 @@ class LogRows:
     def close(self) -> None:
         """Leave the loggers to Lightning."""
         self._undo.close()
-
-
-class HeldRow:
-    """Holds back the row of a step while some of its values wait for their reduction, so that no logger gets an old one.
-
-    That happens to a row that only ``should_stop`` asks for, and to the first row with a name that other ranks do not know yet.
-
-    Args:
-        trainer: Trainer of the fit.
-    """
-
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
-        self._step = 0
-        self._row: dict[str, Any] = {}
-        self._lacking: set[str] = set()
-
-    def write_or_hold(self, write: Callable[[], None], old: Collection[str]) -> None:
-        """Let Lightning write the row of this batch if one is due, unless it has a value with one of these names."""
-        trainer = self._trainer
-        row = _private_logging.step_row(trainer) if old or self._row else {}
-        if row:
-            # Rows stay in order, so an earlier one cannot wait any longer.
-            self.complete({})
-        if row.keys().isdisjoint(old):
-            write()
-            return
-        rows = rows_of(trainer.lightning_module)
-        left_out = {*old, *(rows.latest if rows else ())}
-        self._step = _private.logged_step(trainer)
-        self._row = {"epoch": trainer.current_epoch} | {name: row[name] for name in row if name not in left_out}
-        self._lacking = row.keys() & old
-
-    def drop(self, names: Collection[str]) -> None:
-        """Do without these names, since a later step has replaced their values."""
-        self._lacking.difference_update(names)
-
-    def complete(self, exact: Mapping[str, Tensor]) -> None:
-        """Write the row, if one is held, with those of these values that it lacks."""
-        row = self._row | {name: exact[name] for name in self._lacking if name in exact}
-        self._row = {}
-        self._lacking = set()
-        if row.keys() - {"epoch"}:
-            _private_logging.write_row(self._trainer, row, int(row.pop("step", self._step)))
 
 
 def note(module: LightningModule, numbers: Mapping[str, float]) -> None:

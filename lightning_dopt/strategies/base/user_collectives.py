@@ -30,7 +30,7 @@ _IN_MODULE = (
 )
 _AT_LINE = (
     "this line calls a collective in every step, which waits for the link; training is faster if it does so only in "
-    "steps that log. A value with sync_dist=True waits only if code reads it, or with sync_dist='always'"
+    "steps that log"
 )
 
 

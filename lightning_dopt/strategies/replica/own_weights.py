@@ -24,7 +24,7 @@ def find_origins(checkpoint: State, given: State) -> Origins:
     """
     weights = {name: value for name, value in given.items() if isinstance(value, Tensor)}
     # WeightAveraging (since Lightning 2.6) moves the model to another key.
-    model: Any = checkpoint.get("current_model_state", checkpoint["state_dict"])
+    model: Any = checkpoint.get("current_model_state", checkpoint.get("state_dict", {}))
 
     # A weight that was not copied is known by its memory.
     origins = {tensors.place(value): name for name, value in weights.items()}
