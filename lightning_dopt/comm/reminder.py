@@ -63,23 +63,27 @@ class Reminder(Generic[T]):
         if self.usual:
             self._pause = min(2 * self._pause, _LONGEST)
 
-    def start(self, stop: threading.Event) -> None:
-        """Check every second until ``stop`` is set."""
+    def start(self, stop: threading.Event) -> threading.Thread:
+        """Start a thread that checks every second until ``stop`` is set."""
 
         def run() -> None:
             self.check(time.monotonic())
             while not stop.wait(1.0):
                 self.check(time.monotonic())
 
-        threading.Thread(target=run, name="dopt-waiting", daemon=True).start()
+        thread = threading.Thread(target=run, name="dopt-waiting", daemon=True)
+        thread.start()
+        return thread
 
 
 @contextmanager
 def waiting_for(rank: int, whom: str) -> Iterator[None]:
     """Within the block, say now and then for whom this rank waits."""
     stop = threading.Event()
-    Reminder(lambda: whom, lambda _, seconds: f"[rank {rank}] has waited {seconds:.0f} s for {whom}", FIRST).start(stop)
+    reminder = Reminder(lambda: whom, lambda _, seconds: f"[rank {rank}] has waited {seconds:.0f} s for {whom}", FIRST)
+    thread = reminder.start(stop)
     try:
         yield
     finally:
         stop.set()
+        thread.join()

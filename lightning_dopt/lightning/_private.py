@@ -464,8 +464,8 @@ def with_weights(checkpoint: dict[str, Any], weights: dict[str, Any]) -> dict[st
     ``WeightAveraging`` (since Lightning 2.6) saves its average as ``state_dict`` and the model under another key.
     """
     key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"
-    if key not in checkpoint:
-        return checkpoint
+    if key not in checkpoint:  # the mean of all replicas is made from this entry
+        return {**checkpoint, key: weights}
     kept = {name: _like(weights.get(name), value) for name, value in checkpoint[key].items()}
     return {**checkpoint, key: kept}
 

@@ -44,7 +44,6 @@ _ONLY_METRICS = {
     ("trl.trainer.dpo_trainer", "DPOTrainer"): "_compute_loss",
 }
 """By module and class, the method of a training step that gathers nothing but numbers for logs."""
-_MODULE_FUNCTIONS = ("nested_gather", "rotate_checkpoints")
 _COUNTERS = ("_globalstep_last_logged", "_initial_global_step")
 """The steps from which on the Trainer averages the loss."""
 BEST_OF_RUN = "best-of-run"
@@ -105,7 +104,7 @@ class AttachedTrainer:
             "on_train_end": self._end,
         }
         self._with_metrics = _classes_with_metrics(trainer)
-        _require(source, *_MODULE_FUNCTIONS)
+        _require(source, "rotate_checkpoints")
         _require(source.PreTrainedModel, "should_save_on_this_rank")
         _require(trainer, *trainer_wrappers, "_get_output_dir", "_save_optimizer_and_scheduler")
         _require(trainer.callback_handler, *callback_wrappers)
@@ -135,8 +134,7 @@ class AttachedTrainer:
         self._saved_step = None
         if resume_from_checkpoint:
             self._checkpoint = trainer_folders.to_resume(disks, folder, resume_from_checkpoint)
-        # The Trainer gathers the loss for each line of its log, which would wait for the link.
-        with ExitStack() as self._stack, patched(self._trainer_module, nested_gather=lambda loss, *_: loss):
+        with ExitStack() as self._stack:
             for kind, name in self._with_metrics.items():
                 method = with_local_gathers(getattr(kind, name), self._is_between_rounds)
                 self._stack.callback(patch(kind, **{name: method}))

@@ -39,7 +39,8 @@ class Acknowledgment:
             return
         self._writer = writer
         _listening.append(writer)
-        threading.Thread(target=self._listen, args=(reader,), name="dopt-signals", daemon=True).start()
+        self._thread = threading.Thread(target=self._listen, args=(reader,), name="dopt-signals", daemon=True)
+        self._thread.start()
 
     def _listen(self, reader: socket.socket) -> None:
         with reader, suppress(OSError):
@@ -63,6 +64,7 @@ class Acknowledgment:
             signal.set_wakeup_fd(previous)
         with writer:
             writer.shutdown(socket.SHUT_WR)  # forked workers of a loader may still hold the socket
+        self._thread.join()
 
 
 def _forget() -> None:

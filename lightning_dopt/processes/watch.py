@@ -95,6 +95,7 @@ class Watch:
         """Whether this rank saves after a failure, so that it must not be ended."""
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
+        self._reminders: list[threading.Thread] = []
         self._silent: list[int] = []
         self.collective: Waiting | None = None
         """The collective outside the plan that this rank waits for."""
@@ -118,14 +119,18 @@ class Watch:
         self._stop.clear()
         self._thread = threading.Thread(target=self._loop, name="dopt-watch", daemon=True)
         self._thread.start()
-        reminder.Reminder(self._long_wait, self._describe_wait, reminder.FIRST, usual=True).start(self._stop)
+        of_waits = reminder.Reminder(self._long_wait, self._describe_wait, reminder.FIRST, usual=True)
+        self._reminders = [of_waits.start(self._stop)]
         if self._contact is not None:
-            reminder.Reminder(self._silence, self._describe_silence, reminder.FIRST - contact.MISSED).start(self._stop)
+            of_silence = reminder.Reminder(self._silence, self._describe_silence, reminder.FIRST - contact.MISSED)
+            self._reminders.append(of_silence.start(self._stop))
 
     def stop(self, wait: float = 0.0) -> None:
         """Stop watching: the run has ended. Give a request to the store up to ``wait`` seconds to return."""
         self._stop.set()
         self.poll_signals = lambda: None  # it would keep the Trainer alive
+        for thread in self._reminders:
+            thread.join()
         if wait and self._thread is not None:
             self._thread.join(wait)
 

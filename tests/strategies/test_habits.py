@@ -39,6 +39,9 @@ CHOSEN = [
     Habits(loop="actor_critic", passes="kept", method="powersgd", layout="2x2"),
     Habits(aside="unoptimized", precision="16-mixed"),
     Habits(aside="unoptimized", precision="16-mixed", loop="manual"),
+    Habits(saving="apart", reads="late", fixed="huge", norm="batch", method="fast_gossip"),
+    Habits(saving="emptied", reads="kept", wrapper="lookahead", front="tied", method="slow_link"),
+    Habits(saving="apart", signal="rare", method="powersgd"),
 ]
 
 

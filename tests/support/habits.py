@@ -43,12 +43,19 @@ AXES = {
     "validation": (0.5, "none epoch within sanity"),
     "aside": (0.75, "none balanced gathered momentum without_grad unoptimized probe"),
     "update": (0.6, "once repeated cleared_after own_clip critic losses_first toggled_pass left_out"),
+    "fixed": (0.75, "none huge"),
+    "wrapper": (0.6, "none lookahead"),
+    "signal": (0.75, "steady rare"),
+    "reads": (0.7, "none late kept"),
+    "saving": (0.6, "plain apart emptied renamed"),
 }
 """For each axis, the chance of its first choice, which is the plainest, and all choices."""
 PLAIN = {axis: choices.split()[0] for axis, (_, choices) in AXES.items()}
 BATCHES = 5
 EPOCHS = 2
 CLASSES = 10
+FORBIDDEN = -10_000.0
+"""The score with which a CRF forbids a transition."""
 
 
 def draw(seed):
@@ -87,8 +94,8 @@ class Habits(SimpleNamespace):
 
     def make_possible(self):
         """Take back choices that DDP cannot run, or that Lightning cannot resume, together."""
-        # These two axes give way to all others, and come last.
-        added = {"aside": self.aside, "update": self.update}
+        # These axes give way to all others, and come last.
+        added = {"aside": self.aside, "update": self.update, "wrapper": self.wrapper}
         self._reset(*added)
         self._fit_loop()
         for axis, choice in added.items():
@@ -110,6 +117,8 @@ class Habits(SimpleNamespace):
             "repeated": has_lightnings_step and steps_each_batch,
             "cleared_after": has_lightnings_step,
             "own_clip": self.front != "sparse" and self.precision != "16-mixed",
+            # A scaler and a fused optimizer do not look through a wrapper.
+            "lookahead": self.precision != "16-mixed" and self.optimizer != "fused",
             "critic": has_two and steps_each_batch,
             "losses_first": has_plain_turns,
             "toggled_pass": has_plain_turns and self.freeze == "none" and self.aside in ("none", "gathered"),
@@ -172,6 +181,33 @@ class Habits(SimpleNamespace):
             self._reset("hook")
 
 
+class Lookahead(torch.optim.Optimizer):
+    """Wraps an optimizer as timm does: every third step takes half of the progress back."""
+
+    def __init__(self, inner):
+        super().__init__(inner.param_groups, inner.defaults)
+        self.base_optimizer = inner
+        self.state = inner.state
+
+    def step(self, closure=None):
+        loss = self.base_optimizer.step(closure)
+        for group in self.param_groups:
+            group["steps"] = group.get("steps", 0) + 1
+            for p in group["params"]:
+                if p.grad is not None and group["steps"] % 3 == 0:
+                    slow = self.state[p].setdefault("slow", p.detach().clone())
+                    p.data.copy_(slow.lerp_(p.data, 0.5))
+        return loss
+
+    def state_dict(self):
+        return self.base_optimizer.state_dict()
+
+    def load_state_dict(self, state):
+        self.base_optimizer.load_state_dict(state)
+        self.param_groups = self.base_optimizer.param_groups
+        self.state = self.base_optimizer.state
+
+
 class Block(nn.Module):
     def __init__(self, habits, width, dropout):
         super().__init__()
@@ -195,6 +231,9 @@ class Network(LightningModule):
         self.blocks = nn.ModuleList(Block(habits, width, dropout) for _ in range(2))
         self.side = nn.Linear(width, width) if habits.branch != "none" else None
         self.head = nn.Linear(width, CLASSES)
+        if habits.fixed == "huge":
+            self.transitions = nn.Parameter(torch.zeros(2, CLASSES + 1))
+            self.transitions.data[:, -1] = FORBIDDEN
         if habits.aside == "momentum":
             self.key = copy.deepcopy(self.blocks[1].up).requires_grad_(False)
         if habits.buffer == "teacher":
@@ -245,6 +284,8 @@ class Network(LightningModule):
             scores = scores + 0.1 * self.teacher(hidden)
         elif habits.buffer != "none":
             scores = scores + 0.1 * hidden @ self.kept.clone().T
+        if habits.fixed == "huge":
+            scores = nn.functional.pad(scores, (0, 1)) + self.transitions.repeat(len(scores) // 2, 1)
         self.features = hidden.detach().mean(0)
         return cross_entropy(scores.float(), labels)
 
@@ -267,6 +308,8 @@ class Network(LightningModule):
         if kind == "two_views":
             loss = (loss + self.score(0.9 * hidden, labels, index)) / 2
         loss = loss + self._further_loss(loss, hidden)
+        if self.habits.signal == "rare" and index != 3:
+            loss = 0.001 * loss
         has_spikes = self.habits.precision == "16-mixed" or self.habits.override == "skips"
         return loss * 1e6 if has_spikes and (index, self.global_rank) == (BATCHES - 1, 1) else loss
 
@@ -308,6 +351,8 @@ class Automatic(Network):
         if self.habits.hook == "on_tensor":
             self.head.bias.register_hook(lambda gradient: 0.5 * gradient)
         optimizers = [self._optimizer(part) for part in parts]
+        if self.habits.wrapper == "lookahead":
+            optimizers = list(map(Lookahead, optimizers))
         if self.habits.schedule == "one_cycle":
             made = [lr_scheduler.OneCycleLR(each, 0.004, total_steps=BATCHES * EPOCHS + 1) for each in optimizers]
             return optimizers, [{"scheduler": each, "interval": "step"} for each in made]
@@ -334,12 +379,40 @@ class Automatic(Network):
         if self.habits.freeze in ("from_epoch", "until_epoch"):
             self.blocks[0].requires_grad_((self.current_epoch > 0) == (self.habits.freeze == "until_epoch"))
 
+    def on_train_start(self):
+        self.metrics = self.trainer.callback_metrics
+
+    def _check_mean(self, metrics):
+        mean = self.index + (self.trainer.world_size - 1) / 2
+        assert metrics["number"] == mean, f"has read {metrics['number']} for the mean {mean}"
+
+    def on_save_checkpoint(self, checkpoint):
+        kind = self.habits.saving
+        if kind == "renamed":
+            checkpoint["weights"] = checkpoint.pop("state_dict")
+        elif kind != "plain":
+            weights = checkpoint.pop("state_dict")
+            if self.global_rank == 0:
+                torch.save(weights, self.file_of_weights)
+        if kind == "emptied":
+            checkpoint["state_dict"] = {}
+
+    def on_load_checkpoint(self, checkpoint):
+        if self.habits.saving == "renamed":
+            checkpoint["state_dict"] = checkpoint.pop("weights")
+        elif self.habits.saving != "plain":
+            checkpoint["state_dict"] = torch.load(self.file_of_weights)
+
     def on_train_batch_start(self, batch, index):
+        if self.habits.reads == "kept" and self.global_rank == 1 and self.current_epoch and index == 4:
+            self._check_mean(self.metrics)
         if self.habits.freeze == "in_turn_by_hook":
             self.blocks[0].requires_grad_(index % 2 == 0)
 
     def on_train_batch_end(self, *_):
         super().on_train_batch_end()
+        if self.habits.reads == "late" and self.global_rank == 1 and self.current_epoch and self.index == 3:
+            self._check_mean(self.trainer.callback_metrics)
         if self.habits.aside == "probe" and self.global_rank == 0:
             layer = self.blocks[1].up
             layer(torch.ones_like(layer.weight, requires_grad=True)).sum().backward()
@@ -359,6 +432,8 @@ class Automatic(Network):
             self.blocks[1].up.weight.data.clamp_(-0.2, 0.2)
         if self.habits.aside == "momentum":
             self.key.weight.data = 0.8 * self.key.weight.data + 0.2 * self.blocks[1].up.weight.data
+        if self.habits.reads != "none":
+            self.log("number", float(index + self.global_rank), sync_dist=True)
         self.index = index
         return self.train_on(batch, index)
 

@@ -13,7 +13,7 @@ from lightning.pytorch.strategies import DDPStrategy
 import lightning_dopt as dopt
 from lightning_dopt.engine import build
 from lightning_dopt.flat.slots import buckets
-from tests.support.habits import BATCHES, CLASSES, EPOCHS, Habits, draw, module_with
+from tests.support.habits import BATCHES, CLASSES, EPOCHS, FORBIDDEN, Habits, draw, module_with
 from tests.support.nodes import LastWeights, place
 from tests.support.trainer_tools import flat, on_ranks, trainer
 from tests.sweeps.harness import CRASHES, WORKS, WRONG
@@ -102,13 +102,20 @@ class OwnTrial:
             strategy = METHODS[method](gradient_as_bucket_view=habits.views == "yes", **of_ddp)
         # DDP draws other random numbers after a validation, so only the check of a resume has dropout.
         module = module_with(habits, 0.1 if habits.dropout == "yes" and (save or resume) else 0.0)
+        module.file_of_weights = f"{save or resume}.weights"
         inputs = torch.randn(BATCHES + 1, 4, 16, generator=torch.Generator().manual_seed(rank))
         batches = [(x, x[:, :CLASSES].argmax(1)) for x in inputs]
         loaders = [torch.utils.data.DataLoader(part, batch_size=None) for part in (batches[1:], batches[:1])]
         watcher = Watcher(save)
         made = trainer(strategy, self.devices, callbacks=[watcher], use_distributed_sampler=False, **self._options())
         made.fit(module, *loaders, ckpt_path=resume)
-        return {"first": watcher.first, "last": watcher.weights, "final": flat(module), "steps": made.global_step}
+        return {
+            "first": watcher.first,
+            "last": watcher.weights,
+            "final": flat(module),
+            "steps": made.global_step,
+            "is_erased": habits.fixed == "huge" and not module.transitions[:, :-1].any(),
+        }
 
     @cached_property
     def _runs(self):
@@ -152,7 +159,9 @@ class OwnTrial:
             if self._are_apart(name, self.nodes * self.devices):
                 return f"the ranks of {name} differ"
         ddp, ours = self._runs["ddp"][0], self._runs["lossless"][0]
-        distance = (ours["last"] - ddp["last"]).norm() / (ddp["last"] - ddp["first"]).norm()
+        # The decay of huge weights would hide any fault in the others.
+        usual = ddp["first"] > FORBIDDEN / 2
+        distance = (ours["last"] - ddp["last"])[usual].norm() / (ddp["last"] - ddp["first"])[usual].norm()
         if not distance <= TOLERANCES[self.habits.precision]:
             return f"the weights are {distance:.2g} of their way from DDP's"
         return "" if ours["steps"] == ddp["steps"] else f"{ours['steps']} steps for DDP's {ddp['steps']}"
@@ -161,5 +170,7 @@ class OwnTrial:
         all_share = self.habits.method in ("compressed_ddp", "rounded factors", "powersgd")
         if self._are_apart("whole", self.nodes * self.devices if all_share else self.devices):
             return "ranks that share gradients differ"
+        if self._runs["whole"][0]["is_erased"]:
+            return "the final model has lost the weights next to huge ones"
         is_equal = torch.equal(self._runs["whole"][0]["final"], self._runs["resumed"][0]["final"])
         return "" if is_equal else "the resumed run differs"

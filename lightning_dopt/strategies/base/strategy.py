@@ -523,7 +523,7 @@ class BaseStrategy(RankFiles):
         if clock is not None:
             clock.close()
         if self._watch is not None:
-            self._watch.stop()
+            self._watch.stop(wait=2.0)
         signal, self._signal = self._signal, None
         if signal is not None:
             signal.undo()

@@ -19,6 +19,11 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private_logging
 from lightning_dopt.lightning._private_logging import SyncedValue
 
+_REMARK = (
+    ' Steps waited for values with sync_dist=True; the strategy\'s sync_dist="logged" reduces them only for the '
+    "logger's rows."
+)
+
 
 class LoggedValues:
     """Reduces the logged values of one fit.
@@ -57,16 +62,13 @@ class LoggedValues:
     # ------------------------------------------------------------------ steps
 
     def _on_step_value(self, value: SyncedValue) -> None:
-        if _private_logging.row_is_due(self._trainer):
+        if not self._only_rows:
             self._exchange_step(value)
-        elif self._only_rows:
-            value.drop_step(self._trainer)
+            self.remark = _REMARK
+        elif _private_logging.row_is_due(self._trainer):
+            self._exchange_step(value)
         else:
-            self._exchange_step(value)
-            self.remark = (
-                ' Steps waited for values with sync_dist=True; the strategy\'s sync_dist="logged" reduces them only '
-                "for the logger's rows."
-            )
+            value.drop_step(self._trainer)
 
     def _exchange_step(self, value: SyncedValue) -> None:
         """Send one value to all ranks, and get one from each. They may log their names in different orders. Collective."""

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any
 
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 
 from lightning_dopt.checkpoints import tensors
 from lightning_dopt.engine.equal import digests
@@ -68,3 +69,34 @@ def with_own_weights(checkpoint: State, origins: Origins, own: State) -> State:
         return value
 
     return dict(tensors.replaced(checkpoint, own_version))
+
+
+def hash_removed(checkpoint: State, origins: Origins, module: nn.Module) -> dict[str, int]:
+    """Return a hash of each weight that hooks have taken out of a checkpoint, unless it is frozen.
+
+    Args:
+        checkpoint: As the hooks have left it.
+        origins: Those of its weights.
+        module: Holds the weights that the hooks were given.
+    """
+    kept = {origins.get(tensors.place(value)) for _, value in tensors.found(checkpoint)}
+    weights = {name: value for name, value in module.state_dict(keep_vars=True).items() if isinstance(value, Tensor)}
+    frozen = {id(parameter) for parameter in module.parameters() if not parameter.requires_grad}
+    # A tied weight is kept under only one of its names.
+    skipped = frozen | {id(value) for name, value in weights.items() if name in kept}
+    removed = {name: value.detach() for name, value in weights.items() if id(value) not in skipped}
+    return dict(zip(removed, digests(removed.values()), strict=True)) if removed else {}
+
+
+@torch.no_grad()
+def restore_removed(module: nn.Module, removed: dict[str, tuple[int, Tensor]]) -> None:
+    """Replace the consensus model by a replica's own weights, where hooks have put back exactly what they had taken out.
+
+    Args:
+        module: Has loaded the checkpoint.
+        removed: For each name of :func:`hash_removed`, the hash and the replica's own weight.
+    """
+    loaded = module.state_dict()
+    for name, (saved_hash, own) in removed.items():
+        if name in loaded and digests([loaded[name].to(own.dtype)]) == [saved_hash]:
+            loaded[name].copy_(own)
