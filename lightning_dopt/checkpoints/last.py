@@ -12,7 +12,7 @@ from lightning_dopt.checkpoints import addresses, own_paths, replica_files, whol
 from lightning_dopt.checkpoints.disks import Disks
 from lightning_dopt.checkpoints.shard_folders import META
 from lightning_dopt.errors import as_refusal
-from lightning_dopt.lightning import ModelCheckpoint, OnExceptionCheckpoint
+from lightning_dopt.lightning import ModelCheckpoint, OnExceptionCheckpoint, TrainerFn, rank_zero_warn
 
 
 class _LastReport(NamedTuple):
@@ -35,6 +35,25 @@ def last_at_address(trainer: Any) -> str | None:
         names = {saver.CHECKPOINT_NAME_LAST + saver.FILE_EXTENSION, *whole_files.names(folder)}
         found += [os.path.join(folder, name) for name in names if re.fullmatch(_pattern_of_last(saver), name)]
     return _newest(found)
+
+
+def _in_place_of_last(trainer: Any) -> str | None:
+    """Return the newest file that a failure has left in place of a callback's last checkpoint, in the same folder.
+
+    A checkpoint with any other name, or of the logger's earlier versions, may belong to another experiment.
+    """
+    found = []
+    for saver, folder in _savers(trainer):
+        # After a kill in whole_files.exchange(), a checkpoint may exist only with this suffix.
+        names = {name.removesuffix(".before") for name in whole_files.names(folder)}
+        pattern = f"{_pattern_of_last(saver)}|{re.escape(rescued_name(0))}"
+        found += [os.path.join(folder, name) for name in names if re.fullmatch(pattern, name)]
+    return _newest(found)
+
+
+def rescued_name(rank: int) -> str:
+    """Return the name of the file that a rank writes in place of ``last.ckpt`` after the loss of other machines."""
+    return f"interrupted-rank{rank}.ckpt"
 
 
 def _newest(paths: list[str]) -> str | None:
@@ -98,7 +117,20 @@ def agree(disks: Disks, paths: own_paths.OwnPaths, path: Any, trainer: Any, want
             return report.path
 
     _refuse_lost_main_file(reports)
-    return None
+    if not wants_last or trainer.state.fn != TrainerFn.FITTING:
+        return None
+
+    def search_on_first_rank() -> str | None:
+        if disks.ranks.global_rank != min(reports):
+            return None
+        return _in_place_of_last(trainer)
+
+    found = disks.agreed_on("cannot list checkpoints", search_on_first_rank)
+    if found:
+        rank_zero_warn(
+            f"ckpt_path='last' resumes from {found}, which a failed run has left; remove ckpt_path for a new run"
+        )
+    return found
 
 
 def _refuse_lost_main_file(reports: dict[int, _LastReport]) -> None:

@@ -66,7 +66,7 @@ if TYPE_CHECKING:
         StrategyRegistry,
     )
     from lightning.pytorch.trainer.states import TrainerFn, TrainerStatus
-    from lightning.pytorch.utilities import rank_zero_info, rank_zero_only
+    from lightning.pytorch.utilities import grad_norm, rank_zero_info, rank_zero_only
     from lightning.pytorch.utilities.exceptions import MisconfigurationException
 else:
     Callback = pytorch.Callback
@@ -94,6 +94,7 @@ else:
     TrainerFn = pytorch.trainer.states.TrainerFn
     TrainerStatus = pytorch.trainer.states.TrainerStatus
     move_data_to_device = fabric.utilities.move_data_to_device
+    grad_norm = pytorch.utilities.grad_norm
     rank_zero_info = pytorch.utilities.rank_zero_info
     rank_zero_only = pytorch.utilities.rank_zero_only
     sized_len = fabric.utilities.data.sized_len
@@ -136,6 +137,7 @@ __all__ = [
     "TrainerFn",
     "TrainerStatus",
     "fabric",
+    "grad_norm",
     "is_overridden",
     "move_data_to_device",
     "rank_zero_info",

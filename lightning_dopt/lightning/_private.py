@@ -70,8 +70,8 @@ def replace_sigterm(
         usual(*args)
 
     undo = ExitStack()
-    undo.callback(patch(loop, **{name: advance if name == "advance" else before_batch}))
-    undo.callback(patch(connector, _sigterm_notifier_fn=on_signal))
+    undo.callback(patch(loop, **{name: advance if name == "advance" else _as_function(before_batch)}))
+    undo.callback(patch(connector, _sigterm_notifier_fn=_as_function(on_signal)))
     return undo.close
 
 
@@ -88,7 +88,12 @@ def replace_requeue(
     usual = getattr(connector, "_slurm_sigusr_handler_fn", None)
     if usual is None or trainer.world_size == 1:
         return lambda: None, lambda: None
-    return lambda: usual(signal.SIGUSR1, None), patch(connector, _slurm_sigusr_handler_fn=on_warning)
+    return lambda: usual(signal.SIGUSR1, None), patch(connector, _slurm_sigusr_handler_fn=_as_function(on_warning))
+
+
+def _as_function(method: Callable[..., None]) -> Callable[..., None]:
+    """Hide the object of a method from ``deepcopy`` of the Trainer, which would fail at its threads and process groups."""
+    return lambda *args: method(*args)
 
 
 def forget_handler(trainer: Any, number: int, handler: Any, original: Any) -> None:

@@ -78,7 +78,10 @@ def take_step_values(stack: ExitStack, trainer: Any, take: Callable[[SyncedValue
 
 
 def take_epoch_values(
-    stack: ExitStack, trainer: Any, take: Callable[[list[SyncedValue]], object], end: Callable[[list[SyncedValue]], None]
+    stack: ExitStack,
+    trainer: Any,
+    take: Callable[[list[SyncedValue]], object],
+    end: Callable[[list[SyncedValue]], None],
 ) -> None:
     """Hand over the values of an epoch or a validation together, where Lightning would reduce them one by one.
 

@@ -214,7 +214,6 @@ def test_a_first_node_without_its_disk_does_not_start_from_the_beginning(nodes):
 def test_a_kill_during_the_first_save_starts_from_the_beginning(nodes):
     stopped(nodes, "diloco")
     (nodes.disks[0] / "last.ckpt").unlink()
-    (nodes.disks[0] / "step=6.ckpt").unlink()  # "last" would take it
     own_file(nodes, 0).unlink()
     nodes.run(lambda rank: resumes_exactly("diloco", [saver(nodes.place)], begins=0))
 

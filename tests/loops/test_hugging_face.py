@@ -122,6 +122,21 @@ def test_several_devices_in_a_node_resume_exactly_from_the_last_complete_checkpo
         assert losses == whole[0][2]
 
 
+def test_the_logged_loss_is_the_mean_of_all_ranks(tmp_path):
+    def train(rank):
+        as_torchrun()
+        trainer = make(JOBS["diloco"], rank, tmp_path, logging_strategy="steps", logging_steps=1)
+        own, step = [], trainer.training_step
+        trainer.training_step = lambda *given: own.append(step(*given)) or own[-1]
+        trained(trainer, JOBS["diloco"].plan)
+        accumulated = trainer.args.gradient_accumulation_steps
+        return float(sum(own[:accumulated])), trainer.state.log_history[0]["loss"]
+
+    (first, logged), (second, _) = on_ranks(train)
+    assert first != pytest.approx(second, abs=1e-3)
+    assert logged == pytest.approx((first + second) / 2, abs=1e-4)
+
+
 def test_each_node_keeps_all_its_files_in_its_own_output_dir(tmp_path):
     nodes, job = Nodes(tmp_path), Job(plans.slow_link(4))
 
@@ -343,7 +358,7 @@ class Waits(transformers.TrainerCallback):
 
 
 @pytest.mark.parametrize(("kind", "config"), [(SFTTrainer, SFTConfig), (DPOTrainer, DPOConfig)])
-def test_trl_with_lora_waits_for_nothing_between_rounds_and_resumes(tmp_path, pretrained, kind, config):
+def test_trl_with_lora_waits_only_for_its_log_between_rounds_and_resumes(tmp_path, pretrained, kind, config):
     nodes = Nodes(tmp_path)
     pairs = [{"prompt": texts(k), "chosen": texts(k + 3), "rejected": texts(k + 6)} for k in range(96)]
     rows = pairs if kind is DPOTrainer else [{"text": pair["prompt"]} for pair in pairs]
@@ -364,7 +379,9 @@ def test_trl_with_lora_waits_for_nothing_between_rounds_and_resumes(tmp_path, pr
         as_torchrun()
         _, counts, logs, fitter = train("slow_link")
         assert fitter.fragments_sent >= 2
-        assert counts[1] == counts[7] < counts[8] == counts[11] < counts[12]  # the checkpoint, and the end
+        # Each line of the log gathers the loss.
+        others = {step: count - step for step, count in counts.items()}
+        assert others[1] == others[7] < others[8] == others[11] < others[12]  # the checkpoint, and the end
         assert logs[-2]["comm/total_bytes"] > logs[0]["comm/total_bytes"]
         whole = train(plans.slow_link(4))[0]
         resumed, counts, *_ = train(plans.slow_link(4), str(nodes.place / "checkpoint-7"))

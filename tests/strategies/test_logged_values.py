@@ -181,7 +181,9 @@ def test_the_values_of_steps_are_matched_by_name():
             return self.loss(batch)
 
     def job(_):
-        return [of_module(fit(Orders(), name, max_steps=3)[0].callback_metrics) for name in ("slow_link", "adaptive_ddp")]
+        return [
+            of_module(fit(Orders(), name, max_steps=3)[0].callback_metrics) for name in ("slow_link", "adaptive_ddp")
+        ]
 
     assert on_ranks(job) == [[{"cat": 2, "dog": 6, "hen": 4}] * 2, [{"cat": 2, "dog": 6, "cow": 9}] * 2]
 

@@ -15,6 +15,7 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_dopt._utils import user_code
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.lightning import grad_norm
 from lightning_dopt.strategies.base.whole import WAY, tensors_of
 
 _DESCRIBE = frozenset(
@@ -99,6 +100,10 @@ def _check_reader_of_gradient(name: str, frame: FrameType | None) -> None:
     """
     callers: list[Any] = []
     while frame is not None and len(callers) < _NEAREST_CALLERS:
+        if frame.f_code is grad_norm.__code__:
+            raise RefusalError(
+                f"PipelineStrategy: grad_norm() would miss the gradient of '{name}', which is on another rank; remove the call"
+            )
         caller = frame.f_code.co_name
         # Lightning calls hooks from functions named _call_*. The hook itself may have any name, as a lambda does.
         if caller.startswith("_call_"):
