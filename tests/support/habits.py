@@ -246,6 +246,11 @@ class Network(LightningModule):
             nn.utils.parametrizations.spectral_norm(self.head)
         self.blocks[0].requires_grad_(habits.freeze != "always")
 
+    @property
+    def has_transitions(self):
+        """Whether it has learned any weight in a row with a huge one."""
+        return self.habits.fixed == "huge" and bool(self.transitions[:, :-1].any())
+
     def _make_front(self, width):
         kind = self.habits.front
         if kind == "linear":

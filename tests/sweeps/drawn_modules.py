@@ -62,6 +62,7 @@ class Watcher(LastWeights):
     def on_train_batch_end(self, trainer, module, outputs, batch, index):
         if index + 1 == BATCHES:
             self.weights = flat(module, buffers=False)
+            self.has_learned = module.has_transitions
 
     def on_train_epoch_end(self, trainer, module):
         if self.path and trainer.current_epoch == 0:
@@ -114,7 +115,7 @@ class OwnTrial:
             "last": watcher.weights,
             "final": flat(module),
             "steps": made.global_step,
-            "is_erased": habits.fixed == "huge" and not module.transitions[:, :-1].any(),
+            "is_erased": watcher.has_learned and not module.has_transitions,
         }
 
     @cached_property
