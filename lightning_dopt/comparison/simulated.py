@@ -156,7 +156,7 @@ class ModuleSimulation(Simulation):
         checks.refuse_schedulers(engine.plan, first.schedules)
         checks.refuse_unmeasured_errors(engine.plan, [])
         checks.check_optimizers(engine.plan, [first.optimizer], f"gradient_clip_val={clip}" if clip else "", "")
-        checks.warn_of_lost_weights(engine.plan, [first.optimizer], clip)
+        checks.refuse_lost_weights(engine.plan, [first.optimizer], clip)
         checks.warn_of_silence(engine, self.job.steps, len(self.ranks))
         warn_of_few_rounds(engine.plan, first.trainer)
 

@@ -102,6 +102,6 @@ def warn_if_scale_free(optimizer: Optimizer, clip: float | None = None) -> str |
     if reason is None:
         return None
     return (
-        f"LossWeights: {reason}, so the weights are (partly) lost and the unweighted mean loss is trained; "
+        f"LossWeights: {reason}, so the weights would be lost; "
         "use a NodeWeighted topology instead, which preserves them"
     )

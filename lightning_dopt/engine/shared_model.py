@@ -1,29 +1,26 @@
 """The shared model of ``slow_link``, and the ways to spare a mean of the replicas in float32.
 
 The shared model consists of the anchors, which all ranks have anyway. It lacks the steps since each fragment's last round. To
-include these, ranks need to send only their distance from it, for which a few bits suffice. Gossip has no shared model, so it sends
-the weights themselves, in the eight bits of its messages.
+include these, ranks need to send only their distance from it, for which a few bits suffice.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 import torch
 from torch import Size, Tensor
-from typing_extensions import override
 
 from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress import QSGD, ErrorFeedback
-from lightning_dopt.compress.quantize import Blockwise, Int8
+from lightning_dopt.compress.quantize import Blockwise
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.mean import PART_BYTES
 from lightning_dopt.engine.phased import make_channel
 from lightning_dopt.engine.sync_runner import anchors_by_name, of_parameters
-from lightning_dopt.flat.slots import Field, Lane, copy_each
+from lightning_dopt.flat.slots import Field, Lane
 from lightning_dopt.plan import Sync
-from lightning_dopt.topology import Complete, Hierarchical
 
 if TYPE_CHECKING:
     from lightning_dopt.engine.engine import Engine
@@ -52,9 +49,9 @@ class _Int3(QSGD):
         super().__init__(levels=3, block=256)
 
 
-def compressed_bytes(count: int, has_shared_model: bool = True) -> int:
-    """Return the bytes of one replica's distance from the shared model, or about those of its rounded weights."""
-    return (_Int3() if has_shared_model else Int8()).payload_bytes((count,))
+def compressed_bytes(count: int) -> int:
+    """Return the bytes of one replica's distance from the shared model."""
+    return _Int3().payload_bytes((count,))
 
 
 class CompressedMean:
@@ -81,57 +78,13 @@ class CompressedMean:
         if any(field.name not in self.anchors for field in part.fields):
             return (yield from self.engine.mean.mean(value, "consensus"))
         self._add_anchors(part, value, -1.0)
-        yield from self._average(value)
-        self._add_anchors(part, value, 1.0)
-        return value
-
-    def _average(self, value: Tensor) -> Comm[Tensor]:
         for message in torch.split(value, PART_BYTES // value.itemsize):
             flight = self.channel(message).launch(message, self.engine.step, 0)
             message.copy_((yield from flight.finish()))
+        self._add_anchors(part, value, 1.0)
         return value
 
     def _add_anchors(self, part: Lane, value: Tensor, sign: float) -> None:
         for field in part.fields:
             # Rounded as the weights are, so that a weight that has not moved has no distance.
             field.of(value).add_(self.anchors[field.name].to(value.device, part.live.dtype), alpha=sign)
-
-
-class RoundedMean(CompressedMean):
-    """Averages the matrices of replicas in eight bits, and their vectors exactly.
-
-    Args:
-        engine: The engine.
-        equal: The tensors that are equal on all ranks. They stay as they are.
-    """
-
-    def __init__(self, engine: Engine, equal: Collection[object]) -> None:
-        super().__init__(engine)
-        self._equal = equal
-        within = engine.plan.within
-        topology = Hierarchical(within, Complete()) if within > 1 else Complete()
-        self._sync = Sync(signal="delta", codec=ErrorFeedback(Int8()), topology=topology)
-
-    @override
-    def __call__(self, part: Lane) -> Comm[Tensor]:
-        value = part.live.to(part.message_dtype, copy=True)
-        apart = [field.of(value) for field in part.fields if field.name not in self._equal]
-        vectors = [tensor for tensor in apart if tensor.dim() < 2]
-        matrices = [tensor.flatten(1) for tensor in apart if tensor.dim() >= 2]
-        # A block of the codec may span rows and tensors. With a common scale for each row, none drowns beside a larger one.
-        scales = [torch.linalg.vector_norm(matrix, torch.inf, dim=1, keepdim=True) for matrix in matrices]
-        yield from _as_one(vectors + scales, lambda exact: self.engine.mean.mean(exact, "consensus"))
-        for matrix, scale in zip(matrices, scales, strict=True):
-            matrix.div_(scale.clamp_(min=torch.finfo(scale.dtype).tiny))
-        yield from _as_one(matrices, self._average)
-        for matrix, scale in zip(matrices, scales, strict=True):
-            matrix.mul_(scale)
-        return value
-
-
-def _as_one(tensors: Sequence[Tensor], average: Callable[[Tensor], Comm[Tensor]]) -> Comm[None]:
-    """Replace contiguous tensors by their means, in one message."""
-    if tensors:
-        vectors = [tensor.view(-1) for tensor in tensors]
-        mean = yield from average(torch.cat(vectors))
-        copy_each(vectors, torch.split(mean, [len(vector) for vector in vectors]))

@@ -41,7 +41,7 @@ from lightning_dopt_command.store.log import SECRET
 
 T = TypeVar("T")
 
-_OPTIONS = ("name", "min_sites", "quorum", "grace", "closer", "averaging", "pace", "weight", "stay", "store_options")
+_OPTIONS = ("name", "min_sites", "quorum", "grace", "closer", "averaging", "pace", "weight", "store_options")
 
 
 class SiteRun(Run):
@@ -77,7 +77,6 @@ class SiteRun(Run):
             raise RefusalError(
                 f"attach(site_options=...): no option {min(unknown)!r}; choose from {', '.join(_OPTIONS)}"
             )
-        site_options.pop("stay", None)  # it has no effect
         self._store_options = dict(site_options.pop("store_options", None) or {})
         self._options = SiteOptions(
             **{"name": launcher.site_name(), "weight": launcher.weight(), **site_options},

@@ -13,6 +13,7 @@ _HEADER = re.compile(r"^# lightning_dopt format (\d+)", re.MULTILINE)
 _REMOVED = {
     "kappa": ("ExactDiffusion", "Extra", "exact_diffusion", "extra"),
     "nu": ("QuasiGlobalMomentum", "qg_dsgdm"),
+    "stay": ("SiteStrategy",),
 }
 """Options that are gone, and what had them."""
 _OF_PLANNER = ("prefer", "max_loss", "steps", "step_seconds", "pretrained")
@@ -51,6 +52,8 @@ def _migrate_component(component: dict[str, Any], version: int | None) -> None:
             options.pop(option, None)
     if name in ("SlowLinkStrategy", "slow_link") and version is not None and version <= 4:
         _drop_defaults_of_slow_link(options, version)
+    if version is not None and version <= 8 and options.get("sync_dist") == "logged":  # it was the default
+        del options["sync_dist"]
     if name == "PlannedStrategy":
         component["class_path"] = "lightning_dopt.SlowLinkStrategy"
         for option in _OF_PLANNER:

@@ -96,9 +96,8 @@ def _with_plain_names(state: State, engine: Engine) -> State:
 
 def _with_present_lanes(state: State, engine: Engine) -> State:
     """Leave out the tensors for which the present channels have no place, and fill in what was not stored."""
-    present = resolved(engine.all_runners)
     has_transports = state["resolved"] is not None
-    transports = [list(lanes) for lanes in state["resolved"] or present]
+    transports = [list(lanes) for lanes in state["resolved"] or resolved(engine.all_runners)]
     runners = []
     has_dropped = False
     for k, (runner, saved) in enumerate(zip(engine.all_runners, state["runners"], strict=False)):
@@ -107,7 +106,7 @@ def _with_present_lanes(state: State, engine: Engine) -> State:
             tensors = saved_lane["channel"]
             if _is_newly_divided(state, runner, lane, engine.plan):
                 tensors = {}
-                transports[k][j] = present[k][j]
+                transports[k][j] = transports[k][j] | {"transports": []}
             elif not has_transports:
                 tensors = _without_unused_relays(tensors, lane)
             has_dropped |= len(tensors) < len(saved_lane["channel"])

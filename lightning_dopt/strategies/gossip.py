@@ -15,7 +15,7 @@ from lightning_dopt.compress.base import Codec
 from lightning_dopt.corrections import Correction
 from lightning_dopt.plans.gossip import CorrectionName, Order
 from lightning_dopt.strategies.base.keywords import OptionsButWithin, ReplicaOptions
-from lightning_dopt.strategies.base.replicas import FAST_GOSSIP, Replicas
+from lightning_dopt.strategies.base.replicas import Replicas
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.topology import NodeRule, RoundRobin, UndirectedGraph
 from lightning_dopt.topology.base import Topology
@@ -81,8 +81,6 @@ class GossipStrategy(ReplicaStrategy):
         may_lose_links = options.get("on_lost_peer") == "continue" or options.get("patience") is not None
         if topology is None and may_lose_links and plan.syncs[-1].topology.directed:
             plan = over(RoundRobin())
-        if outer_step:
-            options.setdefault("evaluate", FAST_GOSSIP.evaluate)
         replicas = Replicas.of_name(type(self).__name__, "gossip", within, topology=topology, order=order)
         super().__init__(plan=plan, within=replicas.within, **options)
         self._replicas = replicas

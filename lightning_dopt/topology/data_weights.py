@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import copy
-import warnings
 from collections.abc import Iterator
 from typing import Any, TypeVar
 
 from lightning_dopt._utils.part import Part
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.topology.custom import FromAdjacency
 from lightning_dopt.topology.node_weights import FROM_DATA, NodeRule
 from lightning_dopt.topology.static import Chain, Ring, Star
@@ -41,16 +41,18 @@ def with_weights(plan: P, shares: list[float] | None = None, counts: list[int] |
 
 
 def with_equal_weights(plan: P, n: int) -> P:
-    """Return the plan for ``n`` ranks with data of unknown size. Warn if the plan needs that size."""
+    """Return the plan for ``n`` ranks with data of unknown size.
+
+    Raises:
+        ValueError: the plan needs that size.
+    """
     if not uncounted(plan):
         return plan
     if n > 1:
-        warnings.warn(
-            "the plan cannot count the examples of each rank here, so all ranks get the same weight; "
-            "set them as in weighted_gossip(counts=[...])",
-            stacklevel=2,
+        raise RefusalError(
+            "the plan cannot count the examples of each rank here; set their weights as in weighted_gossip(counts=[...])"
         )
-    return with_weights(plan, shares=[1 / n] * n)
+    return with_weights(plan, shares=[1.0])
 
 
 def advice(graph: UndirectedGraph, weights: list[float], rule: NodeRule = "metropolis") -> str:

@@ -12,6 +12,8 @@ from typing_extensions import override
 
 from lightning_dopt.callbacks.run_state import has_whole_model
 from lightning_dopt.lightning import Callback, Trainer, rank_zero_warn
+from lightning_dopt.strategies import ReplicaStrategy
+from lightning_dopt.sync.two_levels import keeps_replicas_equal
 
 from .._common.errors import InputError
 
@@ -86,14 +88,28 @@ class ModelEma(Callback):
         self._ema.update(_holder(state.values()), self._step)
 
     @override
+    def on_validation_start(self, trainer: Trainer, pl_module: Any) -> None:
+        """Let all ranks score one average, which the checkpoint of this validation then holds. Collective."""
+        strategy = trainer.strategy
+        may_differ = isinstance(strategy, ReplicaStrategy) and not keeps_replicas_equal(
+            strategy.plan.between_replicas()
+        )
+        if may_differ and self._ema is not None and not trainer.sanity_checking:
+            self._unite(trainer)
+
+    @override
     def on_train_end(self, trainer: Trainer, pl_module: Any) -> None:
         """Load the mean of all ranks' averages, before the last checkpoint is written. Collective."""
+        self._unite(trainer)
+        pl_module.load_state_dict(self.average)
+
+    def _unite(self, trainer: Trainer) -> None:
+        """Give each rank the mean of all averages. They are linear in the weights, so this changes no later mean."""
         if trainer.world_size > 1:
             tensors = [tensor for tensor in self.average.values() if tensor.is_floating_point()]
             mean = trainer.strategy.reduce(torch.cat([tensor.flatten() for tensor in tensors]))
             for tensor, part in zip(tensors, mean.split([tensor.numel() for tensor in tensors]), strict=True):
                 tensor.copy_(part.view(tensor.shape))
-        pl_module.load_state_dict(self.average)
 
     @override
     def teardown(self, trainer: Trainer, pl_module: Any, stage: str) -> None:

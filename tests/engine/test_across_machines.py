@@ -261,7 +261,7 @@ def test_a_resumed_run_keeps_its_levels():
     ("plan", "undivided"),
     [
         (plans.compressed_ddp().across_machines(2), whole_gradients),
-        (plans.gossip(Hierarchical(2, Ring()), dopt.ErrorFeedback(dopt.Int8())), whole_gossip),
+        (plans.gossip(Hierarchical(2, Ring()), dopt.Int8()), whole_gossip),
     ],
 )
 def test_an_earlier_run_with_whole_messages_divides_them_and_says_that_their_memory_begins_again(plan, undivided):

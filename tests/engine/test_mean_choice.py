@@ -15,11 +15,11 @@ def behind(mean_seconds, replicas=2):
     """A model of a million weights with steps of a second."""
     times = IntervalTimes(mean_seconds / 32 / FRAGMENTS, 1.0, 0.0)
     fitter = SimpleNamespace(ladder=SimpleNamespace(recent=[times]), rung=SimpleNamespace(interval=2))
-    return MeanChoice(10**6, replicas, fitter, VIRTUAL, has_shared_model=True)
+    return MeanChoice(10**6, replicas, fitter, VIRTUAL)
 
 
-def without_fitter(mean_seconds, has_shared_model):
-    choice = MeanChoice(10**6, 2, None, VIRTUAL, has_shared_model)
+def without_fitter(mean_seconds):
+    choice = MeanChoice(10**6, 2, None, VIRTUAL)
     choice.expect(Link(mbit=32 / mean_seconds), 1.0)
     return choice
 
@@ -38,15 +38,7 @@ def without_fitter(mean_seconds, has_shared_model):
 def test_the_mean_is_judged_against_the_steps_between_two(mean_seconds, steps, expected):
     choice = behind(mean_seconds)
     assert [choice.choose(k * steps) for k in (1, 1, 2, 3)] == [expected] * 4
-    assert without_fitter(mean_seconds, has_shared_model=True).choose(steps) == expected
-    assert without_fitter(mean_seconds, has_shared_model=False).choose(steps) == min(expected, Mean.COMPRESSED)
-
-
-@pytest.mark.parametrize(("steps", "expected"), [(1200, Mean.COMPRESSED), (1400, Mean.EXACT)])
-def test_a_long_run_of_gossip_ends_with_the_exact_mean(steps, expected):
-    choice = without_fitter(16, has_shared_model=False)
-    assert {choice.choose(step) for step in range(40, steps, 40)} == {Mean.COMPRESSED}
-    assert choice.choose(steps, is_last=True) == expected
+    assert without_fitter(mean_seconds).choose(steps) == expected
 
 
 def test_a_checkpoint_just_before_a_validation_does_not_decide_for_it():

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import re
-import warnings
 
 import pytest
 import torch
-from lightning.pytorch import Callback
 from torch import Tensor
 
 from lightning_dopt import (
@@ -110,20 +108,12 @@ def test_robust_rules_name_a_codec_that_suits_them(sync, advice: str) -> None:  
 
 
 @pytest.mark.slow
-def test_a_run_without_exchange_says_so_once_and_first() -> None:
-    def job(rank: int) -> list[str]:
-        said: list[str] = []
+def test_a_run_that_would_end_before_its_first_sync_is_refused_before_a_step() -> None:
+    def job(rank: int) -> int:
+        made = trainer("diloco", max_steps=2)
+        with pytest.raises(ValueError, match="before the first sync"):
+            made.fit(Regressor(), regression())
+        trainer("diloco", fast_dev_run=2).fit(Regressor(), regression())
+        return made.global_step
 
-        class First(Callback):
-            def on_train_batch_start(self, *_: object) -> None:
-                said.append("step")
-
-        with warnings.catch_warnings():
-            warnings.simplefilter("always")
-            warnings.showwarning = lambda message, *_: said.append(str(message))  # type: ignore[assignment]
-            trainer("diloco", max_steps=2, callbacks=[First()]).fit(Regressor(), regression())
-        return [line for line in said if line == "step" or "sync" in line]
-
-    line, *steps = on_ranks(job)[0]
-    assert line.startswith("training ends after 2 steps, before the first sync of the plan")
-    assert steps == ["step"] * 2
+    assert on_ranks(job) == [0, 0]

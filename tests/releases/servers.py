@@ -11,10 +11,10 @@ from torch import nn
 
 import lightning_dopt as dopt
 from tests.releases.archives import FROZEN, contents
-from tests.releases.beginning import Beginning
+from tests.releases.beginning import Beginning, result
 from tests.releases.families import Net
 from tests.releases.two_nodes import SAVED, STEPS, with_attach
-from tests.support.trainer_tools import flat, on_ranks, trainer
+from tests.support.trainer_tools import on_ranks, trainer
 
 FILE = FROZEN / "0.5.0" / "servers.zip"
 
@@ -103,10 +103,10 @@ LAYOUTS = {2: TWO_BY_TWO, 1: FOUR_BY_ONE}
 
 
 def train(folder, resume, layouts=LAYOUTS):
-    """Return for each rank the last weights and the beginning of each run. A resumed run is made with other weights."""
+    """Return for each rank the ``result`` of each run. A resumed run is made with other weights."""
 
     def job(rank):
-        weights = {}
+        results = {}
         for name, run in (layouts[2] | layouts[1]).items():
             devices = 2 if name in layouts[2] else 1
             node, local = divmod(rank, devices)
@@ -115,14 +115,12 @@ def train(folder, resume, layouts=LAYOUTS):
             os.chdir(folder / name)
             seed_everything(0, verbose=False)
             torch.manual_seed(int(resume))
-            module = run(resume)
-            weights[name] = flat(module).tolist()
-            weights.setdefault("beginnings", {})[name] = module.beginning
-        return weights
+            results[name] = result(run(resume), name)
+        return results
 
     return on_ranks(job, 4, timeout=280)
 
 
 def files(folder, train=train):
-    weights, *_ = train(folder, resume=False)
+    weights = {name: found["weights"] for name, found in train(folder, resume=False)[0].items()}
     return contents(folder, "**/*") | {"weights.json": json.dumps(weights)}

@@ -11,8 +11,8 @@ import torch
 from lightning_dopt import export, lowrank
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.comparison.records import Records
-from tests.releases import compared, fine_tunes, low_rank, new_names, servers, shares, two_nodes
-from tests.releases.archives import contents
+from tests.releases import compared, fine_tunes, low_rank, new_names, removed, servers, shares, two_nodes
+from tests.releases.archives import FROZEN, contents
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.filterwarnings("ignore")]
 
@@ -22,7 +22,12 @@ LOW_RANK += [pytest.param(file, "diagonal", {}, id=f"diagonal-{v}") for v, file 
 ON_SEVERAL_NODES = [pytest.param(runs, runs.FILE, id=runs.FILE.parent.name) for runs in (two_nodes, servers, shares)]
 ON_SEVERAL_NODES += [pytest.param(new_names, file, id=v) for v, file in new_names.FILES.items()]
 ON_SEVERAL_NODES += [pytest.param(fine_tunes, file, id=f"fine-tunes-{v}") for v, file in fine_tunes.FILES.items()]
-BY_PROCESSOR = {"pooled_bf16": 2e-4, "attach_fast_gossip": 2e-4}
+ON_SEVERAL_NODES += [pytest.param(removed, removed.FILE, id="removed")]
+BEGINNINGS = json.loads(zipfile.ZipFile(FROZEN / "0.8.0" / "beginnings.zip").read("beginnings.json"))
+"""What each rank had at the first batch when 0.8.0 resumed these runs, and the batches that it took."""
+WITH_PRESENT_RULES = {"0.8.0/new_names": (), "0.8.0/fine_tunes": (), "0.8.0/removed": removed.FOUR_BY_ONE}
+"""The archives with runs that must end at their stored weights, and the runs in them that need not."""
+BY_PROCESSOR = {"attach_fast_gossip": 2e-4}
 """Wider tolerances. Rounding to few bits enlarges the differences between processors: a release's own code is 9e-5 off."""
 
 
@@ -51,12 +56,17 @@ def test_low_rank_models_load_export_and_resume(task, file, method, options, tmp
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("release", "file"), ON_SEVERAL_NODES)
-def test_runs_on_several_nodes_end_at_the_weights_of_their_release(release, file, tmp_path):
+def test_runs_on_several_nodes_open_whole_and_continue(release, file, tmp_path):
     zipfile.ZipFile(file).extractall(tmp_path)
     expected = json.loads((tmp_path / "weights.json").read_text())
-    for weights in release.train(tmp_path, resume=True):
+    archive = f"{file.parent.name}/{file.stem}"
+    for results, beginnings in zip(release.train(tmp_path, resume=True), BEGINNINGS[archive], strict=True):
         for name in release.RUNS:
-            assert weights[name] == pytest.approx(expected[name], abs=BY_PROCESSOR.get(name, 1e-5)), name
+            found = results[name]
+            assert found["beginning"] == beginnings[name], name
+            assert found["loss_ratio"] < 1.5, name
+            if name not in WITH_PRESENT_RULES.get(archive, release.RUNS):
+                assert found["weights"] == pytest.approx(expected[name], abs=BY_PROCESSOR.get(name, 1e-5)), name
 
 
 @pytest.mark.parametrize("release", compared.FILES)

@@ -12,9 +12,9 @@ import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.topology import Hierarchical
 from tests.releases.archives import FROZEN, contents
-from tests.releases.beginning import Beginning, of_replica
+from tests.releases.beginning import Beginning, of_replica, result
 from tests.releases.families import Net
-from tests.support.trainer_tools import flat, on_ranks, trainer
+from tests.support.trainer_tools import on_ranks, trainer
 
 FILE = FROZEN / "0.4.0" / "two_nodes.zip"
 SAVED, STEPS = 11, 20
@@ -74,24 +74,22 @@ RUNS = {
 
 
 def train(folder, resume):
-    """Return for each rank the last weights and the beginning of each run. A resumed run is made with other weights."""
+    """Return for each rank the ``result`` of each run. A resumed run is made with other weights."""
 
     def job(rank):
         os.environ.update(NODE_RANK=str(rank // 2), LOCAL_RANK=str(rank % 2), LOCAL_WORLD_SIZE="2")
-        weights = {}
+        results = {}
         for name, run in RUNS.items():
             (folder / name).mkdir(exist_ok=True)
             os.chdir(folder / name)
             seed_everything(0, verbose=False)
             torch.manual_seed(int(resume))
-            module = run(resume)
-            weights[name] = flat(module).tolist()
-            weights.setdefault("beginnings", {})[name] = module.beginning
-        return weights
+            results[name] = result(run(resume), name)
+        return results
 
     return on_ranks(job, 4, timeout=280)
 
 
 def files(folder):
-    weights, *_ = train(folder, resume=False)
+    weights = {name: found["weights"] for name, found in train(folder, resume=False)[0].items()}
     return contents(folder, "**/*") | {"weights.json": json.dumps(weights)}

@@ -1,6 +1,5 @@
 """Whatever a module does with its gradients or asks of DDP's wrapper, it gets DDP's result. ``make sweeps`` draws more."""
 
-from contextlib import nullcontext
 from pathlib import Path
 from unittest import mock
 
@@ -298,12 +297,16 @@ def test_ignored_tensors_stay_with_their_rank(tmp_path):
 @pytest.mark.parametrize(
     ("hook", "switch"), [("on_fit_start", "broadcast_buffers"), ("on_before_zero_grad", "require_forward_param_sync")]
 )
-def test_switching_off_the_broadcast_of_buffers_on_the_wrapper_gets_a_warning(hook, switch):
+def test_switching_off_the_broadcast_of_buffers_on_the_wrapper_is_refused(hook, switch):
     def job(rank):
-        module = Regressor()
-        setattr(module, hook, lambda *_: setattr(module.trainer.model, switch, False))
-        with pytest.warns(UserWarning, match=switch) if rank == 0 else nullcontext():
-            fit(module, "compressed_ddp", max_epochs=1)
+        def switching(module):
+            setattr(module, hook, lambda *_: setattr(module.trainer.model, switch, False))
+            return module
+
+        fit(switching(Regressor()), "compressed_ddp", max_epochs=1)
+        fit(switching(WithOwnTensors([])), dopt.CompressedDDPStrategy(buffers="local"), max_epochs=1)
+        with pytest.raises(ValueError, match=switch):
+            fit(switching(WithOwnTensors([])), "compressed_ddp", max_epochs=1)
 
     on_ranks(job)
 

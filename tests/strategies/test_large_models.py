@@ -1,6 +1,5 @@
 """The defaults of ``slow_link`` for large models: cheap validations and ends, nodes as replicas, and signals in long rounds."""
 
-import copy
 import logging
 import os
 import signal
@@ -13,7 +12,6 @@ import pytest
 import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.plugins import TorchCheckpointIO
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch import nn
 
@@ -122,10 +120,7 @@ def test_validations_take_the_mean_in_three_bits_if_that_is_cheap(tmp_path):
     assert first["total"] == pytest.approx(told.total_bytes, rel=0.1)
 
 
-FIXED = {
-    "fixed rounds": (partial(dopt.SlowLinkStrategy, 8, fragments=2, overlap=2), 3),
-    "fast_gossip": (partial(dopt.GossipStrategy, codec="rounded", outer_step=True, sync_every=4), 8),
-}
+FIXED = {"fixed rounds": (partial(dopt.SlowLinkStrategy, 8, fragments=2, overlap=2), 3)}
 
 
 @pytest.mark.parametrize("name", FIXED)
@@ -163,66 +158,6 @@ def test_without_a_fitter_the_link_is_timed_once(name, tmp_path):
     exact = (slow["own"] + other["own"]) / 2
     torch.testing.assert_close(fast["validated"], exact)
     assert (slow["final"] - exact).norm() < 0.005 * exact.norm()
-
-
-def test_gossip_saves_its_first_replica_amid_an_epoch_if_the_mean_is_costly(tmp_path):
-    class Own(Callback):
-        def __init__(self):
-            self.weights = {}
-
-        def on_train_batch_end(self, trainer, module, *_):
-            self.weights[trainer.global_step] = flat(module)
-
-    def fit(folder, mbit, path=None):
-        module, own = Regressor(large, gentle), Own()
-        strategy = FIXED["fast_gossip"][0](link=dopt.Link(mbit=mbit), link_step_seconds=1.0)
-        saves = [
-            ModelCheckpoint(folder, "{step}", every_n_train_steps=3, save_top_k=-1),
-            ModelCheckpoint(folder, "end-{step}", save_on_train_epoch_end=True, save_top_k=-1),
-        ]
-        made = trainer(
-            strategy, max_epochs=2, limit_train_batches=6, callbacks=[own, *saves], enable_checkpointing=True
-        )
-        made.fit(module, regression(512), ckpt_path=path)
-        return own.weights, flat(module)
-
-    def job(rank):
-        slow = fit(tmp_path, 1)
-        assert fit(tmp_path / "again", 1, tmp_path / "step=3.ckpt")[1].equal(slow[1])
-        fit(tmp_path / "faster", 16)
-        return slow
-
-    def saved(name):
-        return torch.cat([value.flatten() for value in torch.load(tmp_path / name)["state_dict"].values()]).double()
-
-    (first, final), (second, _) = on_ranks(job, timeout=240)
-    assert saved("step=3.ckpt").equal(first[3].double())
-    assert saved("step=12.ckpt").equal(final.double())
-    for name, step in (("end-step=6.ckpt", 6), ("faster/step=3.ckpt", 3)):
-        assert not saved(name).equal(first[step].double())
-        mean = (first[step] + second[step]) / 2
-        assert (saved(name) - mean).norm() < 0.005 * mean.norm()
-
-
-def test_a_plugin_that_reads_the_first_replica_later_gets_a_copy(tmp_path):
-    class Keeps(TorchCheckpointIO):
-        def save_checkpoint(self, checkpoint, path, storage_options=None):
-            if str(path).endswith("step=3.ckpt"):
-                kept.append((checkpoint["state_dict"], copy.deepcopy(checkpoint["state_dict"])))
-            super().save_checkpoint(checkpoint, path, storage_options)
-
-    kept = []
-
-    def job(rank):
-        strategy = FIXED["fast_gossip"][0](link=dopt.Link(mbit=1), link_step_seconds=1.0)
-        saves = ModelCheckpoint(tmp_path, every_n_train_steps=3)
-        made = trainer(strategy, max_steps=5, callbacks=[saves], enable_checkpointing=True, plugins=[Keeps()])
-        made.fit(Regressor(large, gentle), regression(512))
-        assert strategy.consensus._has_saved_replica
-        return kept
-
-    [(later, at_once)], _ = on_ranks(job, timeout=240)
-    torch.testing.assert_close(later, at_once, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("name", FIXED)

@@ -192,14 +192,16 @@ class WithOwnNoise(modules.Minimal):
 
 
 @slow
-def test_weights_that_change_without_a_step_are_reported_soon_and_at_the_end():
+@pytest.mark.parametrize(("epochs", "finding"), [(3, "have changed for 17 batches"), (1, "training ends")])
+def test_weights_that_change_without_a_step_are_saved_and_refused(epochs, finding, tmp_path):
     def job(rank):
-        return [fit(ThroughData, "gossip", max_epochs=epochs).said for epochs in (3, 1)]
+        with pytest.raises(ValueError, match=finding):
+            fit(ThroughData, "gossip", max_epochs=epochs, default_root_dir=tmp_path)
 
-    long, short = on_ranks(job, timeout=200)[0]
-    assert long.count("have trained alone") == 2
-    assert "weights have changed for 17 batches" in long
-    assert short.count("training ends, and weights have changed") == 1
+    on_ranks(job, timeout=200)
+    saved = [torch.load(file)["state_dict"] for file in tmp_path.rglob("interrupted-rank*.ckpt")]
+    assert len(saved) == 2
+    assert not torch.equal(saved[0]["net.0.weight"], saved[1]["net.0.weight"])
 
 
 @slow

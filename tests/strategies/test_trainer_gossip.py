@@ -102,19 +102,16 @@ def test_sam_is_refused_where_a_step_cannot_be_repeated() -> None:
     assert set(on_ranks(job)) == {"Trainer(accumulate_grad_batches=2): SAM takes both passes on one batch, use 1"}
 
 
-@pytest.mark.parametrize(("optimizer", "clip", "warns"), [(sgd, None, False), (adam, None, True), (sgd, 0.5, True)])
-def test_weighted_losses_warn_where_their_weights_are_lost(optimizer: Any, clip: Any, warns: bool) -> None:
+@pytest.mark.parametrize(("optimizer", "clip"), [(adam, None), (sgd, 0.5)])
+def test_weighted_losses_are_refused_where_their_weights_would_be_lost(optimizer: Any, clip: Any) -> None:
     plan = Plan([Sync(topology=Complete())], [LossWeights([0.25, 0.75])])
 
-    def job(rank: int) -> bool:
-        import warnings
-
-        with warnings.catch_warnings(record=True) as seen:
-            warnings.simplefilter("always")
+    def job(rank: int) -> None:
+        run(ReplicaStrategy(plan=plan), Regressor(optimizer=sgd), max_steps=1)
+        with pytest.raises(ValueError, match="LossWeights"):
             run(ReplicaStrategy(plan=plan), Regressor(optimizer=optimizer), gradient_clip_val=clip, max_steps=1)
-        return any("LossWeights" in str(w.message) for w in seen)
 
-    assert on_ranks(job)[0] is warns
+    on_ranks(job)
 
 
 def test_the_consensus_model_of_weighted_mixing_is_the_weighted_mean() -> None:

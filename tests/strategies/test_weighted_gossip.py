@@ -69,20 +69,20 @@ def test_resumed_runs_keep_their_weights(tmp_path) -> None:
 
 
 @pytest.mark.slow
-def test_plain_loaders_are_counted_and_streams_warn() -> None:
+def test_plain_loaders_are_counted_and_streams_are_refused() -> None:
     def job(rank: int) -> None:
         sizes = [36, 144]
         loader = DataLoader(torch.full((sizes[rank],), float(rank)), sizes[rank] // 18)
         assert learn("weighted_gossip", rank, sizes, loader=loader) == pytest.approx(0.8, abs=1e-4)
         stream = (torch.tensor([float(rank)]) for _ in range(30))
-        with pytest.warns(UserWarning, match="cannot count the examples"):
-            assert learn("weighted_gossip", rank, sizes, loader=stream) == pytest.approx(0.5, abs=1e-4)
+        with pytest.raises(ValueError, match="counts="):
+            learn("weighted_gossip", rank, sizes, loader=stream)
 
     on_ranks(job)
 
 
-def test_a_loop_without_loaders_warns() -> None:
-    with pytest.warns(UserWarning, match="all ranks get the same weight"):
+def test_a_loop_without_loaders_is_refused() -> None:
+    with pytest.raises(ValueError, match="counts="):
         Simulation(plans.weighted_gossip(), 3, lambda rank: {"x": torch.zeros(1)}, print, torch.optim.SGD)
 
 

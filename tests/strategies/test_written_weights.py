@@ -274,13 +274,13 @@ def test_ranks_still_average_if_every_step_has_a_write(name, ranks):
     assert ranks(always_written, 2, name) == [[5.5]] * 2
 
 
-def warned(world):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+def refused(world, folder):
+    os.chdir(folder)
+    with pytest.raises(ValueError, match="written") as error:
         fit(world, dopt.ReplicaStrategy(plans.masha()), RollsBack(9), 12)
-    return [str(each.message) for each in caught if "written" in str(each.message)]
+    return str(error.value)
 
 
-def test_a_correction_that_remembers_weights_warns_once(ranks):
-    (message,) = ranks(warned, 2)[0]
+def test_a_correction_that_remembers_weights_refuses_a_write(ranks, tmp_path):
+    message = ranks(refused, 2, tmp_path)[0]
     assert message.startswith("step 9: weights were written outside the optimizer, and ")

@@ -87,7 +87,7 @@ class OwnTrial:
         apart = (last[0] - last[2]).norm() / (last[0] - flat(start)).norm()
         if apart > (0.0 if method == "adaptive_ddp" else 0.4):
             return f"the nodes are {apart:.2f} of their way apart"
-        if any("have trained alone" in said or "have different weights" in said for _, _, said in ranks):
+        if any("have different weights" in said for _, _, said in ranks):
             return "the safety net has warned"
         final = ranks[0][1]
         for part, network in start.named_children():

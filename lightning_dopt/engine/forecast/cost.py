@@ -19,6 +19,7 @@ from lightning_dopt.engine.mean_choice import Mean
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 from lightning_dopt.sync.ladder import Rung
+from lightning_dopt.topology.data_weights import uncounted, with_weights
 
 Shapes = Mapping[str, Sequence[int]]
 
@@ -150,6 +151,9 @@ def forecast(
     check_choice("forecast", "evaluate", evaluate, ("consensus", "auto"))
     if n % check_int("forecast", "devices", devices, 1):
         raise RefusalError(f"forecast(devices={devices}): must divide the {n} ranks")
+    if uncounted(plan):  # the weights of the ranks change no message
+        replicas = n // plan.within
+        plan = with_weights(plan, [1 / replicas] * replicas)
     world = AllRanks(n, link)
     world.per_machine = devices
     world.counts_inside_sites = inside_sites
@@ -164,7 +168,7 @@ def forecast(
     for step in range(1, steps + 1):
         run.step(each)
         if validate_every > 0 and step % validate_every == 0:
-            run.validate(is_last=step == steps)
+            run.validate()
     run.finish()
     # Fitted rounds may have become long enough for own outer steps.
     if of_own_steps := engine.memory().get("own steps"):
@@ -228,10 +232,10 @@ class _DryRun:
         if engine.fitter is not None and engine.fitter.fragments_sent <= 2:
             self.pauses["start"] = self._waited()
 
-    def validate(self, is_last: bool) -> None:
+    def validate(self) -> None:
         """Count the communication of a validation or a checkpoint."""
         waited = self._waited()
-        choice = self._choose_mean(is_last)
+        choice = self._choose_mean()
         if choice != Mean.EXACT:
             self.world.run(self.engine.wait_pending())
         if choice == Mean.COMPRESSED:
@@ -247,12 +251,14 @@ class _DryRun:
         world = self.world
         bytes_before = [rank.ledger.bytes for rank in world.ranks]
         waited = self._waited()
-        choice = self._choose_mean(is_last=True)
+        choice = self._choose_mean()
         if choice != Mean.EXACT and not engine.plan.last_round:
             world.run(engine.wait_pending())
             # The mean of a validation after the last step is the final model.
             if not (self._just_validated and choice == Mean.COMPRESSED):
                 self.means.add_compressed()
+        elif self._just_validated and not engine.plan.acts_at_end:
+            world.run(engine.wait_pending())
         else:
             needs_mean = set(engine.parameters)
             if self._just_validated:
@@ -264,12 +270,12 @@ class _DryRun:
         self.peak_step_bytes = max(self.peak_step_bytes, world.most_since(bytes_before))
         self.pauses["end"] = self._waited() - waited
 
-    def _choose_mean(self, is_last: bool) -> Mean:
+    def _choose_mean(self) -> Mean:
         choice, step = self.engine.mean_choice, self.engine.step
         if self.world.link is not None:
             computing = max(rank.clock.now - rank.clock.stall_s for rank in self.world.ranks)
             choice.expect(self.world.link, computing / step)
-        return choice.choose(step, is_last=is_last) if self._may_avoid_mean else Mean.EXACT
+        return choice.choose(step) if self._may_avoid_mean else Mean.EXACT
 
     def _waited(self) -> float:
         """Return the seconds that the slowest rank has waited so far."""

@@ -105,7 +105,7 @@ class Means:
         """Count the compressed final mean between the sites. In two phases it sends as much as an all-reduce."""
         sites = self._engine.world.size // self._site
         count = sum(lane.numel for lane in self._engine.flat.lanes)
-        nbytes = compressed_bytes(count // self._site, self._engine.has_shared_model)
+        nbytes = compressed_bytes(count // self._site)
         self.bytes += all_reduce_bytes(nbytes, sites)
         self.crossing += all_reduce_bytes(nbytes, sites) * self._engine.world.per_machine
         self.seconds += max(link.all_reduce(nbytes, sites) for link in self._links)

@@ -137,11 +137,11 @@ class AsyncGossipStrategy(AsyncStrategy):
 
     @override
     def follow_writes(self, in_step: bool) -> None:
-        """Warn of a write between two steps; one while all ranks wait becomes their start."""
+        """Refuse a write between two steps; one while all ranks wait becomes their start."""
         assert self.exchange is not None
         if self.exchange.running and self.world_size > 1:
             advice = "write them in on_validation_end, where all ranks wait, or use GossipStrategy"
-            self._writes.warn(f"{type(self).__name__}, in which ranks write at different moments,", advice)
+            self._writes.refuse(f"{type(self).__name__}, in which ranks write at different moments,", advice)
         self._writes.forget()
 
     @override

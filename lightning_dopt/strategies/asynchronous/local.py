@@ -140,7 +140,7 @@ class AsyncLocalStrategy(AsyncStrategy):
         if in_step and not self.exchange.pushes_next:
             return
         if self._writes.was_written() and not self.exchange.overwrite():
-            self._writes.warn("the hub, after two such phases in a row,", "write less often, or use DiLoCoStrategy")
+            self._writes.refuse("the hub, after two such phases in a row,", "write less often, or use DiLoCoStrategy")
         self._writes.forget()
 
     @override

@@ -11,7 +11,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lightning_dopt._utils.patch import ignore, patch, patched
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.strategies.base.ddp_options import BUFFERS, NEEDLESS
 
 _IGNORED = "_ddp_params_and_buffers_to_ignore"
@@ -51,15 +50,15 @@ def ignored(module: nn.Module) -> set[str]:
     return set(getattr(module, _IGNORED, ()))
 
 
-def warn_of_switches(module: nn.Module) -> None:
-    """Warn if a script has told the wrapper to leave each rank its buffers."""
+def refuse_switches(module: nn.Module, shares_buffers: bool) -> None:
+    """Refuse a script that has told the wrapper to leave each rank the buffers which the strategy shares."""
     for name in _SWITCHES:
-        if vars(module).get(name) is False:
-            rank_zero_warn(f"trainer.model.{name} = False: has no effect; give the strategy buffers='local'")
+        if vars(module).get(name) is False and shares_buffers and next(module.buffers(), None) is not None:
+            raise RefusalError(f"trainer.model.{name} = False: has no effect; give the strategy buffers='local'")
 
 
 def check_module(module: nn.Module, keeps_buffers: bool, shares_gradients: bool) -> None:
-    """Refuse requests to the wrapper that a strategy cannot follow, and warn of those that may not matter."""
+    """Refuse requests to the wrapper that a strategy cannot follow."""
     names = ignored(module)
     for name, parameter in module.named_parameters():
         if name in names and parameter.requires_grad:
@@ -72,6 +71,6 @@ def check_module(module: nn.Module, keeps_buffers: bool, shares_gradients: bool)
             )
     shared = sorted(names.intersection(dict(module.named_buffers())))
     if shared and not keeps_buffers:
-        rank_zero_warn(
-            f"{_IGNORED}: has no effect under this strategy, so ranks may share their values of {shared[0]!r}"
+        raise RefusalError(
+            f"{_IGNORED}: this strategy cannot leave {shared[0]!r} to each rank; remove it from that list"
         )

@@ -156,7 +156,7 @@ def check_training(plan: Plan, inner: list[Optimizer], trainer: Any) -> None:
         scaling = "Trainer(precision='16-mixed')"
     refuse_unmeasured_errors(plan, trainer.callbacks)
     check_optimizers(plan, inner, clipping, scaling)
-    warn_of_lost_weights(plan, inner, clip)
+    refuse_lost_weights(plan, inner, clip)
 
 
 def check_optimizers(plan: Plan, inner: list[Optimizer], clipping: str, scaling: str) -> None:
@@ -197,6 +197,15 @@ def check_late_steps(leave_out: int, module: LightningModule, trainer: Any) -> N
     if getattr(trainer.precision_plugin, "scaler", None) is not None:
         raise RefusalError(
             "Trainer(precision='16-mixed'): late gradients have another scale; with leave_out use 'bf16-mixed'"
+        )
+
+
+def refuse_silence(engine: Engine, steps: float) -> None:
+    """Refuse a run of ``steps`` steps in which ranks exchange nothing. The final mean makes up for one step."""
+    if engine.world.size > 1 and steps > engine.step + 1 and engine.never_averages(steps):
+        raise RefusalError(
+            f"training would end after {steps:.0f} steps, before the first sync of the plan; choose shorter rounds, such as "
+            f"sync_every={max(1, int(steps) // 8)}, or strategy='slow_link'"
         )
 
 
@@ -440,8 +449,8 @@ def check_directions(plan: Plan, inner: list[Optimizer], clipping: str, scaling:
     )
 
 
-def warn_of_lost_weights(plan: Plan, inner: list[Optimizer], clip: float | None) -> None:
-    """Warn if the optimizer or clipping cancels the weights of the losses."""
+def refuse_lost_weights(plan: Plan, inner: list[Optimizer], clip: float | None) -> None:
+    """Refuse an optimizer or clipping that cancels the weights of the losses."""
     if any(isinstance(c, LossWeights) for c in plan.corrections):
-        for message in {warn_if_scale_free(optimizer, clip) for optimizer in inner} - {None}:
-            rank_zero_warn(str(message))
+        for message in filter(None, (warn_if_scale_free(optimizer, clip) for optimizer in inner)):
+            raise RefusalError(message)

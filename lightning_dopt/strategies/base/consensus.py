@@ -16,7 +16,7 @@ from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.equal import KnownMeans, digests
 from lightning_dopt.engine.mean_choice import Mean
-from lightning_dopt.engine.shared_model import CompressedMean, RoundedMean, anchors_of
+from lightning_dopt.engine.shared_model import CompressedMean, anchors_of
 from lightning_dopt.flat.slots import STATISTICS, Lane, real, shaped
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.strategies.base import _private_ddp
@@ -26,10 +26,9 @@ from lightning_dopt.strategies.base.weights import LeftWeights, WeightSwap
 from lightning_dopt_command.units import as_bytes, as_seconds
 
 _REMARKS = {
-    Mean.COMPRESSED: " Validations and checkpoints had the mean of all replicas, sent in {} bits.",
+    Mean.COMPRESSED: " Validations and checkpoints had the mean of all replicas, sent in three bits.",
     Mean.SHARED: " Validations and checkpoints during training had the model of the last rounds; the final one has every step.",
 }
-_OWN_REPLICA = " Checkpoints amid an epoch had the first replica, unless they followed a validation."
 
 
 class _Change(IntEnum):
@@ -112,9 +111,6 @@ class ConsensusModel:
         self.is_stopping: Callable[[], bool] = bool
         self._cheapest = Mean.EXACT
         """The cheapest model that has stood for the mean."""
-        self.wanted_at: int | None = None
-        """The last step that had a validation or ended an epoch. Its checkpoints hold the mean at any cost."""
-        self._has_saved_replica = False
         self._has_told_cost = False
         self._in_own_block = False
 
@@ -171,7 +167,7 @@ class ConsensusModel:
         if engine.mean_choice.needs_times(engine.step):
             engine.run(engine.wait_pending())
             engine.run(engine.mean_choice.measure(engine.step, self._device))
-        choice = engine.mean_choice.choose(engine.step, self.is_stopping(), self.is_last_step())
+        choice = engine.mean_choice.choose(engine.step, self.is_stopping())
         self._cheapest = max(self._cheapest, choice)
         return choice
 
@@ -183,17 +179,7 @@ class ConsensusModel:
     @property
     def remark(self) -> str:
         """A sentence for the last line of a fit, with a space before it; empty if the mean was never avoided."""
-        remark = _REMARKS.get(self._cheapest, "").format("three" if self.engine.has_shared_model else "eight")
-        return remark + _OWN_REPLICA if self._has_saved_replica else remark
-
-    def show_for_checkpoint(self) -> None:
-        """Do :meth:`show`, unless gossip's mean is too costly for a checkpoint amid an epoch. The module then keeps its replica."""
-        engine = self.engine
-        is_needed = self.wanted_at == engine.step or self.is_last_step() or engine.has_shared_model
-        if is_needed or not self.avoids_mean or engine.mean_choice.is_rounded_mean_cheap(engine.step):
-            self.show(read_only=True)
-        else:
-            self._has_saved_replica = True
+        return _REMARKS.get(self._cheapest, "")
 
     @property
     def compresses_final_mean(self) -> bool:
@@ -202,9 +188,9 @@ class ConsensusModel:
 
     @property
     def anchored(self) -> bool:
-        """Whether :meth:`model` is the shared model now."""
+        """Whether :meth:`model` is the shared model now. After the last step it is the final one, which has every step."""
         if self.evaluate == "anchor":
-            return True
+            return not self.is_last_step() or self.engine.plan.acts_at_end
         return self._choice == Mean.SHARED and not (self.is_last_step() and self.compresses_final_mean)
 
     def measure(self) -> None:
@@ -222,7 +208,6 @@ class ConsensusModel:
         began = time.perf_counter()
         sent_before = engine.world.ledger.overhead
         anchored = self.anchored
-        self.wanted_at = engine.step
         collected = _LaneMeans(engine, known=None if anchored else self.known)
 
         from_anchors: list[int] = []
@@ -291,11 +276,8 @@ class ConsensusModel:
             progress.add(part.numel)
 
         average: CompressedMean | None = None
-        if self.avoids_mean and not engine.has_shared_model:
-            weights: dict[Hashable, Tensor] = dict(engine.parameters.items())
-            average = RoundedMean(engine, engine.run(KnownMeans(engine.world).find(weights, self._device)))
         # The compressed mean sends changes since the anchors, which a write has made stale.
-        elif self.avoids_mean and not engine.run(self._any_rank_has_written()):
+        if self.avoids_mean and not engine.run(self._any_rank_has_written()):
             average = CompressedMean(engine)
         engine.flat.reclaim()
         try:
@@ -435,10 +417,14 @@ class ConsensusModel:
 
         return hide
 
-    def leave(self) -> None:
+    def leave(self, was_validated: bool = False) -> None:
         """Leave the consensus model in the module after training, in separate memory. Collective.
 
         The replica's own weights stay in the buffers of the engine, for checkpoints that are saved later.
+
+        Args:
+            was_validated: Whether a validation has followed the last step. If that has measured the shared model, as before an
+                early stop, the shared model stays.
         """
         engine = self.engine
         own: dict[Tensor, Tensor] = {}
@@ -447,7 +433,7 @@ class ConsensusModel:
             for field in part.fields:
                 tensor = engine.flat.tensors[field.name]
                 own[tensor] = tensor.data
-                value = field.of(mean).to(part.live.dtype)
+                value = field.of(mean).to(part.live)
                 if len(part.fields) > 1:
                     # A view would keep the whole part alive, and be saved with it.
                     value = value.clone()
@@ -456,7 +442,13 @@ class ConsensusModel:
         others = self._other_means()
         # One rank without a sync, as at a site, has no weights besides the final ones.
         is_alone = engine.world.size == 1 and not engine.plan.syncs
-        distance, means = self._average(put_into_module, without=range(len(engine.flat.lanes)) if is_alone else ())
+        without = list(range(len(engine.flat.lanes))) if is_alone else []
+        if was_validated and self.anchored and not is_alone and not engine.run(self._any_rank_has_written()):
+            collected = _LaneMeans(engine, known=None)
+            without = self._collect_anchors(collected)
+            for index in without:
+                put_into_module(engine.flat.lanes[index], collected.means[index])
+        distance, means = self._average(put_into_module, without=without)
         self.distance = float(distance)
         with torch.no_grad():
             for tensor, mean in others.items():

@@ -26,8 +26,7 @@ class Defaults:
 
 SLOW_LINK = Defaults(within="auto", evaluate="auto", offload="auto")
 _GOSSIP = Defaults(within="auto", overlaps=True)
-FAST_GOSSIP = Defaults(within="auto", overlaps=True, evaluate="auto")
-_DEFAULTS = {"slow_link": SLOW_LINK, "pooled": SLOW_LINK, "gossip": _GOSSIP, "fast_gossip": FAST_GOSSIP}
+_DEFAULTS = {"slow_link": SLOW_LINK, "pooled": SLOW_LINK, "gossip": _GOSSIP, "fast_gossip": _GOSSIP}
 
 
 def defaults_of(plan: object) -> Defaults:

@@ -12,6 +12,7 @@ from lightning_dopt._utils import later, user_code
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.lines import Lines, values
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.sync.two_levels import keeps_replicas_equal
 
 IDLE_BATCHES = 12
@@ -26,7 +27,7 @@ _ROUNDING = 1e-5
 
 
 class SafetyNet:
-    """Warns, soon and again at the end, of weights that change without a step of the plan, and of ranks that should be equal.
+    """Refuses weights that change without a step of the plan, and warns of ranks that should be equal and are not.
 
     Args:
         engine: Returns the present engine.
@@ -42,7 +43,8 @@ class SafetyNet:
         self._first: tuple[int, Tensor] | None = None
         """The step and a sample of the weights before the first batch."""
         self._samples: list[Tensor] = []
-        self._has_slipped = False
+        self._sent = 0
+        """The bytes of gradients that this rank had sent when the plan last counted a step."""
         self._are_apart = False
 
     # ------------------------------------------------------------------ steps that the plan has not seen
@@ -50,13 +52,14 @@ class SafetyNet:
     def before_batch(self, accumulated: int) -> None:
         """Count a batch of a loop that accumulates so many batches for a step."""
         engine = self._engine()
-        if engine.world.size == 1 or self._has_slipped:
+        if engine.world.size == 1:
             return
         if self._first is None:
             self._first = (engine.step, self._sample())
         if engine.step != self._step:
             self._step = engine.step
             self._idle = 0
+            self._sent = _gradient_bytes(engine)
             return
         self._idle += 1
         overdue = self._idle - IDLE_BATCHES - accumulated
@@ -69,18 +72,21 @@ class SafetyNet:
             self._samples = []
         self._samples.append(self._sample())
         if len(self._samples) == 3 and all(map(_differ, self._samples, self._samples[1:])):
-            self._has_slipped = True
-            self._warn_of_slip(f"after step {self._step}, weights have changed for {self._idle} batches")
+            self._refuse_slip(f"after step {self._step}, weights have changed for {self._idle} batches")
 
     def _sample(self) -> Tensor:
         return values(Lines(list(self._engine().parameters.values())).take())
 
-    def _warn_of_slip(self, finding: str) -> None:
-        if self._engine().world.rank == 0:
-            user_code.warn(
-                f"{finding} without a step that the strategy has seen, so the ranks have trained alone; change the weights "
-                "by step() of an optimizer from self.optimizers()"
-            )
+    def _refuse_slip(self, finding: str) -> None:
+        """Refuse updates by hand, unless they follow gradients that all ranks have averaged, as under DDP."""
+        engine = self._engine()
+        has_averaged = _gradient_bytes(engine) > self._sent
+        if has_averaged and keeps_replicas_equal(engine.plan.between_replicas()):
+            return
+        raise RefusalError(
+            f"{finding} without a step that the strategy has seen, so the ranks have trained alone; change the weights by "
+            "step() of an optimizer from self.optimizers()"
+        )
 
     # ------------------------------------------------------------------ ranks that must be equal
 
@@ -131,8 +137,13 @@ class SafetyNet:
         if self._first is None:
             return
         first_step, sample = self._first
-        if self._has_slipped or (self._engine().step == first_step and _differ(sample, self._sample())):
-            self._warn_of_slip("training ends, and weights have changed")
+        if self._engine().step == first_step and _differ(sample, self._sample()):
+            self._refuse_slip("training ends, and weights have changed")
+
+
+def _gradient_bytes(engine: Engine) -> int:
+    labels = {each.runner.label for runners in engine.gradients for each in runners}
+    return sum(entry.bytes + entry.overhead for label, entry in engine.world.ledger.entries.items() if label in labels)
 
 
 def _differ(one: Tensor, other: Tensor) -> bool:

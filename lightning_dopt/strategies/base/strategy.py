@@ -293,7 +293,8 @@ class BaseStrategy(RankFiles):
             self.driver.net.before_batch(self._trainer.accumulate_grad_batches)
         # Scripts set these before training, or in each step.
         if batch_idx <= 1 and (self.world_size > 1 or self._joins_hosted_runs):
-            _private_ddp.warn_of_switches(self._trainer.lightning_module)
+            shares_buffers = getattr(self, "buffer_policy", None) != "local"
+            _private_ddp.refuse_switches(self._trainer.lightning_module, shares_buffers)
         super().on_train_batch_start(batch, batch_idx)
 
     @property
@@ -302,10 +303,20 @@ class BaseStrategy(RankFiles):
 
     def _check_requests_to_ddp(self) -> None:
         has_others = self.world_size > 1 or self._joins_hosted_runs
-        # A stored run continues as it began.
-        if has_others and not self._trainer.global_step:
+        if has_others:
             shares_gradients = self.driver is not None and any(self.driver.engine.gradients)
             _private_ddp.check_module(self._trainer.lightning_module, self._keeps_ignored_buffers, shares_gradients)
+
+    @override
+    def on_validation_start(self) -> None:
+        """Note the step, since a fit ends with the model that was validated last."""
+        if (
+            self.driver is not None
+            and self._trainer.state.fn == TrainerFn.FITTING
+            and not self._trainer.sanity_checking
+        ):
+            self.driver.engine.validated_at = self.driver.engine.step
+        super().on_validation_start()
 
     def _start_training(self) -> None:
         """Follow what checkpoints and the user's hooks have done to the module since ``setup``. Collective."""

@@ -22,19 +22,19 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_dopt._utils import later as _later
-from lightning_dopt._utils import user_code
 from lightning_dopt.combine import RelaySum
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.carried_syncs import restart_each
 from lightning_dopt.engine.sync_runner import lanes_of
 from lightning_dopt.engine.writes import Writes
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 
-OnWrite = Literal["agree", "warn", "note"]
+OnWrite = Literal["agree", "refuse", "note"]
 """The reaction to a write.
 
-``"agree"``: ranks restart the plan together, between two steps. ``"warn"``: they cannot agree, so the user gets a warning.
+``"agree"``: ranks restart the plan together, between two steps. ``"refuse"``: they cannot agree, so the run is refused.
 ``"note"``: the write is only recorded, for a strategy with a protocol of its own.
 """
 
@@ -143,7 +143,7 @@ class WrittenWeights(Writes):
             self._forget_alone(torch.as_tensor(self.written))
         self.written = earlier | self.written
         if self._obstacle is not None and self.on_write != "note":
-            self.warn(self._obstacle, "load them before fit, or use DiLoCoStrategy")
+            self.refuse(self._obstacle, "load them before fit, or use DiLoCoStrategy")
 
     @override
     def stepped(self) -> None:
@@ -227,18 +227,18 @@ class WrittenWeights(Writes):
                 + (effect if self.can_restart else "the plan's corrections start again")
             )
 
-    def warn(self, obstacle: str, advice: str) -> None:
-        """Warn once if this rank has found a write. It does not wait for the device."""
+    def refuse(self, obstacle: str, advice: str) -> None:
+        """Stop the run if this rank has found a write. It does not wait for the device."""
         # The flag may be a tensor, and testing its value would wait for the device.
-        if self.written is not False and not self._told:
-            _later.read(torch.as_tensor(self.written), partial(self._warn, self.engine.step, obstacle, advice))
+        if self.written is not False:
+            _later.read(torch.as_tensor(self.written), partial(_refuse, self.engine.step, obstacle, advice))
 
-    def _warn(self, step: int, obstacle: str, advice: str, written: list[float]) -> None:
-        if written[0] and not self._told:
-            self._told = True
-            user_code.warn(
-                f"step {step}: weights were written outside the optimizer, and {obstacle} mixes them with earlier steps; {advice}"
-            )
+
+def _refuse(step: int, obstacle: str, advice: str, written: list[float]) -> None:
+    if written[0]:
+        raise RefusalError(
+            f"step {step}: weights were written outside the optimizer, and {obstacle} would mix them with earlier steps; {advice}"
+        )
 
 
 def _keepers_of_weights(engine: Engine, can_restart: bool, clears_relays: bool) -> Iterator[str]:

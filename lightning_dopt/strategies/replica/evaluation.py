@@ -86,7 +86,7 @@ class Evaluation:
         self._agreement.compare_places(Place.END)
         # This comes first, because finish() changes the state from which training can be resumed.
         self._checkpoints.end()
-        # Pooled rounds end with the model that was validated last, which a callback may have chosen.
+        # A pooled round in flight would move the model that a callback may have chosen.
         self._driver.finish(as_it_is=self._consensus.compresses_final_mean or self._driver.engine.plan.pools)
         # The mean needs the memory of the gradients.
         for parameter in self._driver.engine.parameters.values():
@@ -97,4 +97,4 @@ class Evaluation:
                 self._checkpoints.keep_consensus()
         else:
             average_optimizers()
-            self._consensus.leave()
+            self._consensus.leave(self._driver.engine.keeps_validated)

@@ -131,7 +131,6 @@ class AtSite(BaseStrategy):
         averaging: Averaging = "auto",
         pace: bool = True,
         weight: float | Literal["samples"] | None = None,
-        stay: bool = False,
         offload: Offload = "auto",
         store_options: Mapping[str, Any] | None = None,
         sharding: Mapping[str, Any] | None = None,
@@ -526,7 +525,6 @@ class SiteStrategy(AtSite, ReplicaStrategy):
         pace: Whether a slow site skips steps, so that rounds do not wait for it, and a site that is cut off trains alone.
         weight: How much this site's data count if others have different data; ``None`` reads ``DOPT_WEIGHT``, or takes the number
             of its ranks, as DDP does. ``"samples"`` on all sites says that their data are random parts of one data set.
-        stay: Has no effect, since a site that makes the run slower is only named.
         offload: Whether the shared model and its state are kept in main memory; ``"auto"`` if the device is short of memory.
         store_options: For ``obstore``, such as ``endpoint``, ``proxy_url`` or ``credential_provider``; or an AWS ``profile``.
             Keys also come from the usual environment variables and files.
