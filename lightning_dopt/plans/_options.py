@@ -12,6 +12,7 @@ from typing import ParamSpec, TypeVar
 from lightning_dopt._utils.part import Part, as_part
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.plan import Plan
 from lightning_dopt.topology.base import Topology
 
 P = ParamSpec("P")
@@ -39,7 +40,7 @@ def method_options(method: Callable[P, R]) -> Callable[P, R]:
         args = tuple(_resolve(method.__name__, *pair) for pair in zip_longest(defaults, args))[: len(args)]  # type: ignore[assignment]
         kwargs = {option: _resolve(method.__name__, option, value) for option, value in kwargs.items()}  # type: ignore[assignment]
         try:
-            return method(*args, **kwargs)
+            made = method(*args, **kwargs)
         except ValueError as error:
             parsed = _ERROR.fullmatch(str(error))
             given = signature.bind(*args, **kwargs)
@@ -49,6 +50,11 @@ def method_options(method: Callable[P, R]) -> Callable[P, R]:
                 raise
             text = f"{method.__name__}({option}={given.arguments[option]!r}): {parsed[3]}"
             raise RefusalError(text) from error
+        if isinstance(made, Plan) and "sync_every" in defaults:
+            chosen = signature.bind(*args, **kwargs).arguments.get("sync_every", defaults["sync_every"])
+            for sync in made:
+                sync.when.is_default = chosen == defaults["sync_every"]
+        return made
 
     return named
 

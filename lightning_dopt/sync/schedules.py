@@ -34,6 +34,9 @@ class When(Part, ABC):
     at_end: bool = False
     """Whether the sync runs once more after the last step of training."""
 
+    is_default: bool = False
+    """Whether a published method has made it from its default ``sync_every``, so that the user has not chosen the rounds."""
+
     measured: bool = False
     """Whether a sync depends on the consensus distance, which the engine measures."""
 

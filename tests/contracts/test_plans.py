@@ -43,7 +43,8 @@ CASES = {
         {"gradient_clip_val": 1.0, "gradient_clip_algorithm": "value"},
         "refused: .*would clip the steps",
     ),
-    "no round": (lambda: plans.diloco(100), Regressor, {}, "refused: .*before the first sync of the plan"),
+    "no round": (plans.diloco, Regressor, {}, "refused: .*before the first sync of the plan"),
+    "no chosen round": (lambda: plans.diloco(100), Regressor, {}, "warned: .*before the first sync of the plan"),
     "few rounds": (lambda: plans.diloco(2), Regressor, {}, "warned: .*too few for outer momentum"),
 }
 

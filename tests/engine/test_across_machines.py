@@ -173,8 +173,8 @@ def resume(resumed, whole, **entries):
     for rank, replica in enumerate(resumed.replicas):
         for name, weight in replica.items():
             weight.data.copy_(whole.replicas[rank][name])
-        resumed.optimizers[rank].load_state_dict(copy.deepcopy(whole.optimizers[rank].state_dict()) | entries)
-        resumed.engines[rank].load_state_dict(copy.deepcopy(whole.engines[rank].state_dict()))
+        resumed.optimizers[rank].load_state_dict(copy.deepcopy(whole.optimizers[rank].state_dict()))
+        resumed.engines[rank].load_state_dict(copy.deepcopy(whole.engines[rank].state_dict()) | entries)
 
 
 def test_a_resumed_run_keeps_the_shares_of_its_gradients():
@@ -275,6 +275,7 @@ def test_an_earlier_run_with_whole_messages_divides_them_and_says_that_their_mem
         engine.begin_at(3)
         for name, parameter in control.replicas[rank].items():
             parameter.data.copy_(earlier.replicas[rank][name])
+        control.optimizers[rank].load_state_dict(copy.deepcopy(earlier.optimizers[rank].state_dict()))
     assert torch.equal(weights(resumed.run(3)), weights(control.run(3)))
 
 
@@ -317,7 +318,6 @@ def test_the_rule_of_slow_link_acts_between_machines_with_a_codec_of_matrices():
         (lambda: dopt.GossipStrategy(Ring(), within=2, on_lost_peer="continue"), "needs all ranks in every step"),
         (lambda: dopt.CompressedDDPStrategy(within=2, leave_out=1), "needs all ranks in every step"),
         (lambda: dopt.GossipStrategy(within="node"), "must be 'auto' or"),
-        (lambda: dopt.AsyncGossipStrategy(within=2), "remove within"),
     ],
 )
 def test_refusals(make, words):

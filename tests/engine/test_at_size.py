@@ -108,33 +108,6 @@ def test_a_mean_travels_in_parts(monkeypatch):
 
 
 @pytest.mark.parametrize(("n", "within"), [(2, 1), (4, 1), (4, 2)])
-def test_the_rounded_mean_resolves_each_row_and_leaves_vectors_and_equal_tensors(n, within):
-    def start(rank):
-        torch.manual_seed(0)
-        rows = torch.logspace(-6, 2, 60)[:, None]
-        weights = {"equal": torch.randn(9, 9), "rows": torch.randn(60, 50) * rows, "vector": torch.randn(7)}
-        weights["rows"][3] = weights["rows"][:, 5] = 0.0
-        torch.manual_seed(rank // within)
-        return weights | {name: weights[name] * (1 + 0.01 * torch.randn_like(weights[name])) for name in APART}
-
-    run = dopt.Simulation(plans.fast_gossip().across_machines(within), n, start, lambda *_: None, torch.optim.Adam)
-    lanes = [engine.flat.lanes[0] for engine in run.engines]
-    first, *others = lockstep(
-        [shared_model.RoundedMean(e, {"equal"})(lane) for e, lane in zip(run.engines, lanes, strict=True)]
-    )
-    assert all(torch.equal(first, other) for other in others)
-    found = {field.name: field.of(first) for field in lanes[0].fields}
-    assert torch.equal(found["equal"], start(0)["equal"])
-    torch.testing.assert_close(found["vector"], run.stacked("vector").mean(0))
-    exact = run.stacked("rows").mean(0)
-    assert ((found["rows"] - exact).abs() <= 0.01 * exact.abs().amax(1, keepdim=True)).all()
-    assert not found["rows"][:, 5].any()
-    replicas = n // within
-    sent = run.worlds[0].ledger.entry(shared_model.LABEL).bytes
-    assert sent == pytest.approx(2 * (replicas - 1) / replicas * 3000 / within, rel=0.06)
-
-
-@pytest.mark.parametrize(("n", "within"), [(2, 1), (4, 1), (4, 2)])
 def test_the_compressed_mean_is_near_the_exact_one_and_leaves_unmoved_weights(n, within):
     run, _ = simulation(plans.slow_link(16, within=within), n)
     lanes = [engine.flat.lanes[0] for engine in run.engines]

@@ -19,6 +19,7 @@ MASK = (torch.arange(24) >= 20)[:, None] & (torch.arange(16) % 2 == 0)
 """Whole rows, and single elements of the others."""
 
 OPTIONS = {
+    "weighted_gossip": {"counts": [1, 1]},
     "streaming_diloco": {"overlap": 1, "fragments": 2},
     "one_bit_adam": {"dense_steps": 3},
     "pooled": {"lr": 0.01},

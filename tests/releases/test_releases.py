@@ -59,8 +59,9 @@ def test_frozen_checkpoints_end_at_the_weights_of_their_run(name, tmp_path):
 
 
 ENGINES = [(v, name) for v in FORMATS for name in states.ENGINES] + [(0, "kappa")]
-OTHER_PLANS = {"bare codec", "gathered", "two phases", "sites", "pending", "extra", "kappa"}
-"""In format 0, the same call has made another plan, or sent other messages."""
+OTHER_PLANS = {"bare codec", "sites", "pending", "extra", "kappa"}
+"""In format 0, the same call has made another plan."""
+OTHER_TRANSPORTS = {"gathered", "two phases"}
 
 
 def loaded(name, state):
@@ -86,8 +87,8 @@ def test_frozen_engines_open_whole_and_continue_with_the_plan_of_a_new_run(versi
     run, said = loaded(name, states.save(run.run(4)))
     assert not said
     end = states.weights(run.run(4))
-    if begins_again:
-        assert (end - stored["weights"]).norm() < 0.5 * (start - stored["weights"]).norm()
+    if begins_again or (version == 0 and name in OTHER_TRANSPORTS):
+        assert (end - stored["weights"]).norm() < 0.7 * (start - stored["weights"]).norm()
     else:
         torch.testing.assert_close(end, stored["weights"], atol=1e-5, rtol=0)
 

@@ -43,7 +43,7 @@ class Module(pytorch_lightning.LightningModule):
             print(strategy, self.trainer.global_step, "lightning.pytorch" in sys.modules, flush=True)
 
 trainer = pytorch_lightning.Trainer(
-    strategy="diloco_notebook", accelerator="cpu", devices=2, max_steps=3, logger=False, enable_checkpointing=False,
+    strategy="diloco_notebook", accelerator="cpu", devices=2, max_steps=1, logger=False, enable_checkpointing=False,
     enable_progress_bar=False,
 )
 trainer.fit(Module(), DataLoader(TensorDataset(torch.ones(16, 2)), 2))

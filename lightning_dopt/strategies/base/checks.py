@@ -201,8 +201,10 @@ def check_late_steps(leave_out: int, module: LightningModule, trainer: Any) -> N
 
 
 def refuse_silence(engine: Engine, steps: float) -> None:
-    """Refuse a run of ``steps`` steps in which ranks exchange nothing. The final mean makes up for one step."""
-    if engine.world.size > 1 and steps > engine.step + 1 and engine.never_averages(steps):
+    """Refuse a run of ``steps`` steps that ends within a method's first round, unless the user has chosen its length."""
+    has_default_rounds = any(sync.when.is_default for sync in engine.plan)
+    # The final mean makes up for a single step.
+    if has_default_rounds and engine.world.size > 1 and steps > engine.step + 1 and engine.never_averages(steps):
         raise RefusalError(
             f"training would end after {steps:.0f} steps, before the first sync of the plan; choose shorter rounds, such as "
             f"sync_every={max(1, int(steps) // 8)}, or strategy='slow_link'"
