@@ -43,7 +43,7 @@ class Module(pytorch_lightning.LightningModule):
             print(strategy, self.trainer.global_step, "lightning.pytorch" in sys.modules, flush=True)
 
 trainer = pytorch_lightning.Trainer(
-    strategy="diloco_notebook", accelerator="cpu", devices=2, max_steps=1, logger=False, enable_checkpointing=False,
+    strategy="gossip_notebook", accelerator="cpu", devices=2, max_steps=3, logger=False, enable_checkpointing=False,
     enable_progress_bar=False,
 )
 trainer.fit(Module(), DataLoader(TensorDataset(torch.ones(16, 2)), 2))
@@ -68,7 +68,7 @@ def test_a_project_on_pytorch_lightning_trains(has_import: bool, tmp_path: Path)
         script.write_text(SCRIPT.replace("import lightning_dopt", ""))
         command = [sys.executable, "-m", "lightning_dopt_command", "run", "--", *command]
     done = subprocess.run(command, capture_output=True, text=True, env=environment, cwd=tmp_path)
-    assert "DiLoCoStrategy 3 False" in done.stdout, done.stderr[-3000:]
+    assert "GossipStrategy 3 False" in done.stdout, done.stderr[-3000:]
 
 
 @pytest.mark.slow

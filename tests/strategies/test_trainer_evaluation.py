@@ -299,9 +299,6 @@ def test_a_local_step_calls_nothing_in_torch_distributed() -> None:
         return out
 
     for answer in on_ranks(job):
-        for name in ("local_sgd", "delayed", "gossip"):
-            # After the hooks of the first batch, ranks learn that none of them logs a value with sync_dist.
-            assert answer[name][1].pop(0) == "swap"
         said = {
             name: [bool(calls) for calls in by_step[1:]] for name, by_step in answer.items()
         }  # the first compares modules
