@@ -16,7 +16,7 @@ from lightning_dopt.checkpoints.rank_files import UNFINISHED
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import adapters, card, division, formats
 from lightning_dopt.export.mean_model import mean_checkpoint
-from lightning_dopt.export.run_card import last_losses, stored_facts
+from lightning_dopt.export.run_losses import last_losses
 from lightning_dopt.lowrank import in_checkpoints, merged
 from lightning_dopt.lowrank.notes import without_advice
 from lightning_dopt.pretrained import causal_lm
@@ -164,8 +164,14 @@ def _read(
             raise error from None
     about = {} if model["about"] is None else {formats.KEY: model["about"]}
     if model["about"] is not None:
+        mark = division.of_hosted_model(model["facts"], model["about"])
+        if mark is not None:
+            model["about"].setdefault("card", {})[division.MARK] = mark
+    facts = (model["about"] or {}).get("card", {})
+    # The card of a private run has no data, and gets no losses. Nor are the last ones those of an earlier model.
+    if "data" in facts and step is None:
         source = str(own_copy(path)) if model["away"] else path
-        _complete_card(model["about"], source, options, is_last=step is None)
+        facts["metrics"] = facts.get("metrics", {}) | last_losses(source, options)
     if model["end"] is not None and model["run_step"] < model["end"]:
         about[UNFINISHED] = f"step {model['step']} of {model['end']}"
     if model["run_step"] > model["step"]:
@@ -173,17 +179,6 @@ def _read(
     if model["away"]:
         about[_BEHIND] = f", from this machine's own copy ({model['away']})"
     return {"state_dict": model["state_dict"], "global_step": model["step"], **about}
-
-
-def _complete_card(about: dict[str, Any], url: str, options: Mapping[str, Any] | None, is_last: bool) -> None:
-    """Add to the card what a hosted run has outside the description of its model."""
-    mark = division.of_hosted_model(stored_facts(url, options), about)
-    if mark is not None:
-        about.setdefault("card", {})[division.MARK] = mark
-    facts = about.get("card", {})
-    # The card of a private run has no data, and gets no losses. Nor are the last ones those of an earlier model.
-    if "data" in facts and is_last:
-        facts["metrics"] = facts.get("metrics", {}) | last_losses(url, options)
 
 
 def _refuse_files(folder: Path, names: set[str], overwrite: bool) -> None:

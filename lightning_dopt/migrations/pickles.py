@@ -38,7 +38,7 @@ def install() -> None:
     if torch.__version__ >= "2.6":  # before, a class has only its own path, and loading is not weights_only by default
         allowed += [(cls, path) for cls in classes for path in paths.earlier_paths(f"{cls.__module__}.{cls.__name__}")]
     torch.serialization.add_safe_globals(allowed)
-    torch.load = _with_present_class_paths(_with_earlier_paths(torch.load))
+    torch.load = _with_earlier_paths(torch.load)
 
 
 def _is_ours(cls: type) -> bool:
@@ -54,37 +54,33 @@ class _Unpickler(pickle.Unpickler):
 
 
 def _with_earlier_paths(usual: Callable[..., Any]) -> Callable[..., Any]:
-    """Let ``torch.load`` read a file again if one of our classes has moved. Under ``weights_only=True`` it imports nothing."""
+    """Let ``torch.load`` find those of our classes that have moved. Under ``weights_only=True`` it imports nothing."""
     module = SimpleNamespace(Unpickler=_Unpickler, load=pickle.load, __name__=__name__)
 
     @functools.wraps(usual)
     def load(f: Any, map_location: Any = None, pickle_module: Any = None, **options: Any) -> Any:
         position = f.tell() if hasattr(f, "tell") else None
         try:
-            return usual(f, map_location, pickle_module, **options)
+            loaded = usual(f, map_location, pickle_module, **options)
         except (ModuleNotFoundError, AttributeError) as error:
             if "'lightning_dopt." not in str(error) or pickle_module not in (None, pickle):
                 raise
-        if position is not None:
-            f.seek(position)
-        return usual(f, map_location, module, **options)
-
-    return load
-
-
-def _with_present_class_paths(usual: Callable[..., Any]) -> Callable[..., Any]:
-    """Let ``torch.load`` rename the class that ``LightningCLI`` has noted in a checkpoint. No hook runs before its import."""
-
-    @functools.wraps(usual)
-    def load(*args: Any, **options: Any) -> Any:
-        loaded = usual(*args, **options)
-        for key in ("hyper_parameters", "datamodule_hyper_parameters") if isinstance(loaded, dict) else ():
-            arguments = loaded.get(key)
-            if isinstance(arguments, dict) and isinstance(arguments.get("_class_path"), str):
-                arguments["_class_path"] = paths.present_path(arguments["_class_path"])
+            if position is not None:
+                f.seek(position)
+            loaded = usual(f, map_location, module, **options)
+        if isinstance(loaded, dict):
+            _rename_classes(loaded)
         return loaded
 
     return load
+
+
+def _rename_classes(checkpoint: dict[Any, Any]) -> None:
+    """Rename the classes that ``LightningCLI`` has noted in a checkpoint. No hook runs before their import."""
+    for key in ("hyper_parameters", "datamodule_hyper_parameters"):
+        arguments = checkpoint.get(key)
+        if isinstance(arguments, dict) and isinstance(arguments.get("_class_path"), str):
+            arguments["_class_path"] = paths.present_path(arguments["_class_path"])
 
 
 def _state(part: Part) -> dict[str, Any]:

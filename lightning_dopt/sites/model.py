@@ -58,9 +58,10 @@ def read_model(
         step: Read the newest stored model up to this step instead. A host keeps some earlier ones.
 
     Returns:
-        ``state_dict``; ``about``, the module's description for ``dopt export``; ``step``; ``end``, the step at which the run
-        will end, if it has not; and ``run_step``, which is larger than ``step`` if later rounds cannot be replayed, with the
-        reason as ``problem``. If the run does not answer, a machine's folder gives its own copy, and ``away`` says why.
+        ``state_dict``; ``about``, the module's description for ``dopt export``; ``facts``, the ``shared_facts()`` that the run
+        began with; ``step``; ``end``, the step at which the run will end, if it has not; and ``run_step``, which is larger than
+        ``step`` if later rounds cannot be replayed, with the reason as ``problem``. If the run does not answer, a machine's
+        folder gives its own copy, and ``away`` says why.
 
     Raises:
         ValueError: there is no run, or it has no model yet.
@@ -131,6 +132,7 @@ async def model_in(
     return {
         "state_dict": _state_dict(trained, changed, constants, lookup),
         "about": constants["about"],
+        "facts": model.get("facts", {}),
         "step": head.reached,
         "end": None if has_ended else head.last_step(model["end"]),
         "run_step": newest if newest > head.step else head.reached,

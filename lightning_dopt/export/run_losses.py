@@ -1,8 +1,7 @@
-"""The facts and the last validation losses of a run of sites, for its model card. The rest was stored at its start."""
+"""The last validation losses of a run of sites, for its model card. The rest of the card was stored when the run began."""
 
 from __future__ import annotations
 
-import json
 import re
 import warnings
 from collections.abc import Mapping
@@ -10,25 +9,7 @@ from typing import Any
 
 from lightning_dopt.sites.background import EventLoopThread
 from lightning_dopt_command import readings
-from lightning_dopt_command.store.log import MODEL
 from lightning_dopt_command.store.status import connect
-
-
-def stored_facts(url: str, options: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return the ``shared_facts()`` that the run began with."""
-    background = EventLoopThread()
-    try:
-        return dict(json.loads(background.run(_description(url, options)) or "{}").get("facts", {}))
-    finally:
-        background.close()
-
-
-async def _description(url: str, options: Mapping[str, Any] | None) -> bytes | None:
-    client, _ = await connect(url, options, quiet=True)
-    try:
-        return await client.read_whole(MODEL)
-    finally:
-        await client.store.close()
 
 
 def last_losses(url: str, options: Mapping[str, Any] | None) -> dict[str, dict[str, float]]:
