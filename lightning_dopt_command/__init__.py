@@ -13,20 +13,9 @@ for both packages   ``errors``, ``units``, ``atomic``, ``interfaces``, ``gloo_in
 ==================  ==========================================================================
 """
 
-from lightning_dopt_command.dispatch import HELP, answer, lightning_callbacks, main
-from lightning_dopt_command.errors import BadInputError, Refusal, RefusalError, as_refusal
+from lightning_dopt_command.dispatch import answer, lightning_callbacks, main
+from lightning_dopt_command.errors import BadInputError
 from lightning_dopt_command.names import COMMANDS, LIGHTNING
 from lightning_dopt_command.version import __version__ as __version__
 
-__all__ = [
-    "COMMANDS",
-    "HELP",
-    "LIGHTNING",
-    "BadInputError",
-    "Refusal",
-    "RefusalError",
-    "answer",
-    "as_refusal",
-    "lightning_callbacks",
-    "main",
-]
+__all__ = ["COMMANDS", "LIGHTNING", "BadInputError", "answer", "lightning_callbacks", "main"]

@@ -55,8 +55,6 @@ class RestartPoints(ModelCheckpoint):
             raise RefusalError(f"RestartPoints(dirpath={dirpath!r}): must be a folder, one for each run")
         super().__init__(dirpath=dirpath, filename="last", enable_version_counter=False)
         self.every_n_rounds = check_int("RestartPoints", "every_n_rounds", every_n_rounds, 1)
-        self.waited_s = 0.0
-        """Seconds that training has waited for earlier saves to be written."""
         self._seen = 0
         self._run = ""
         self._tags: deque[str] = deque()
@@ -154,11 +152,9 @@ class RestartPoints(ModelCheckpoint):
         Raises:
             OSError: writing failed, or another rank did not write its file within the strategy's ``timeout``.
         """
-        start = time.perf_counter()
         if self._writing is not None:
             self._writing.result()
         self._writing = None
-        self.waited_s += time.perf_counter() - start
 
     def _save(self, trainer: Trainer) -> None:
         self._written()

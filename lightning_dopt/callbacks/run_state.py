@@ -14,7 +14,6 @@ from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.link import LinkRounds, has_other_machines, link_of
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sequence_parallel.strategy import SequenceParallelStrategy
-from lightning_dopt.strategies.sites.link import rounds_of as rounds_of
 from lightning_dopt_command.units import BYTES, fitting
 
 

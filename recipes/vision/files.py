@@ -91,7 +91,7 @@ def load(dataset: str, files: list[Path]) -> tuple[Images, Images]:
     if dataset == "cifar10":
         return _cifar_batches(files[0].parent) if files[0].is_dir() else _cifar_archive(files[0])
     train, *val = (
-        as_images(str(pictures), _idx_array(pictures), _idx_array(labels), 1)
+        as_images(str(pictures), read_idx(pictures), read_idx(labels), 1)
         for pictures, labels in zip(files[::2], files[1::2], strict=True)
     )
     if val:
@@ -113,7 +113,7 @@ def download(dataset: str, root: Path) -> None:
     getattr(datasets, _TORCHVISION[dataset])(str(root), download=True)
 
 
-def read_idx(file: Path) -> Tensor:
+def read_idx(file: Path) -> np.ndarray:
     """An IDX file, compressed or not.
 
     Format: two zero bytes, the type, the number of dimensions, each dimension as a big-endian 32-bit integer, the values.
@@ -121,10 +121,6 @@ def read_idx(file: Path) -> Tensor:
     Raises:
         ValueError: the header or the size is wrong.
     """
-    return torch.from_numpy(_idx_array(file))
-
-
-def _idx_array(file: Path) -> np.ndarray:
     content = read_bytes(file)
     if len(content) < 4 or content[:2] != b"\0\0" or content[2] not in _IDX_TYPES or len(content) < 4 + 4 * content[3]:
         raise FileError(f"{file}: not an IDX file")

@@ -28,10 +28,8 @@ from .holdout import copies_of_held_out
 from .images import PackedImages, Picture, counts_of, has_label, hash_of, select
 from .labels import LabelTable, Row
 from .masks import doubts_about_masks
-from .reading import FULL_BITS, LOOK, Look, is_image, look, read
+from .reading import FULL_BITS, LOOK, Look, is_image, look
 from .tables import Tables
-
-__all__ = ["Folder", "Picture", "examine", "fingerprint", "read", "scan"]
 
 _LEVELS = ("--data.labels CLASS/", "--data.labels '*/CLASS/'")
 _NAMED = 10

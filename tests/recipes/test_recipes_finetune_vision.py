@@ -22,7 +22,7 @@ import lightning_dopt as dopt
 from lightning_dopt.export import KEY, export_checkpoint
 from lightning_dopt_command import main
 from recipes._common.errors import InputError
-from recipes.vision import folders
+from recipes.vision import reading
 from recipes.vision.classes import shares_differ
 from recipes.vision.finetune import Finetune
 from recipes.vision.pictures import PictureFolder
@@ -73,10 +73,10 @@ def test_pictures_are_read_as_a_viewer_shows_them(tmp_path: Path) -> None:
         "print.tif": (Image.new("CMYK", (4, 2), (255, 0, 0, 0)), {}, (0, 255, 255)),
     }
     for name, (image, options, color) in cases.items():
-        assert folders.read(str(save(tmp_path / name, image, **options))).getpixel((0, 0)) == color, name
+        assert reading.read(str(save(tmp_path / name, image, **options))).getpixel((0, 0)) == color, name
     turned = Image.Exif()
     turned[0x0112] = 6
-    assert folders.read(str(save(tmp_path / "turned.jpg", Image.new("RGB", (4, 2)), exif=turned))).size == (2, 4)
+    assert reading.read(str(save(tmp_path / "turned.jpg", Image.new("RGB", (4, 2)), exif=turned))).size == (2, 4)
 
 
 @pytest.mark.slow

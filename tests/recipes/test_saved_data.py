@@ -145,7 +145,7 @@ def test_idx_files_with_other_names_and_floats(tmp_path):
 
 def test_a_dark_picture_of_floats_stays_dark(tmp_path):
     image = pytest.importorskip("PIL.Image")
-    from lightning_dopt.recipes.vision.folders import read
+    from lightning_dopt.recipes.vision.reading import read
 
     image.new("F", (2, 2), 51.0).save(tmp_path / "a.tif")
     assert read(str(tmp_path / "a.tif")).getpixel((0, 0)) == 51

@@ -25,9 +25,9 @@ from ..._common.classifier import Classifier
 from ..._common.data_sharing import on_every_rank
 from ..._common.errors import InputError
 from ..._common.loss_log import log_loss
+from ..._common.resuming import another_run
 from ..finetune import runs
 from ..finetune.pretrained import Tokenization
-from ..finetune.runs import another_run
 from ..finetune.stored import IGNORED
 from ..precision import Bfloat16
 from . import network

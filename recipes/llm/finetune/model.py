@@ -24,6 +24,7 @@ from ..._common.data_sharing import has_unseen_replicas
 from ..._common.errors import InputError
 from ..._common.length import WholeRun
 from ..._common.loss_log import log_loss
+from ..._common.resuming import another_run
 from ..precision import Bfloat16
 from . import memory, packing, pretrained, runs, speeds
 from .data import TextData
@@ -484,7 +485,7 @@ class CausalLM(WholeRun):
         """Load the layers that this rank has in a checkpoint, or refuse to continue a split run without a split."""
         trainer = self._trainer
         if IN_RANK_FILES in checkpoint and trainer is not None and trainer.state.fn == "fit":
-            raise runs.another_run(trainer, "--model.split true, not false")
+            raise another_run(trainer, "--model.split true, not false")
         refuse_without_weights(checkpoint, "the checkpoint")
         if self.stage_loader is None:
             return

@@ -13,8 +13,7 @@ from lightning_dopt.tools import check_float
 
 from ..._common.data_sharing import gather
 from ..._common.errors import InputError
-from ..._common.resuming import another_run as another_run
-from ..._common.resuming import compare
+from ..._common.resuming import another_run, compare
 
 RunIdentity = dict[str, Any]
 """Has the model's ``name``, a checksum of its ``pretrained`` weights, and ``options`` by name."""

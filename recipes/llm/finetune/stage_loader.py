@@ -27,8 +27,9 @@ from lightning_dopt.tools import release_freed_memory
 
 from ..._common.data_sharing import gather, on_every_rank
 from ..._common.errors import InputError
+from ..._common.resuming import another_run
 from ..._common.wording import listed
-from . import loss, memory, pretrained, runs, speeds
+from . import loss, memory, pretrained, speeds
 from .cuts import Cuts, Device
 from .stored import IGNORED
 
@@ -158,7 +159,7 @@ class StageLoader:
         saved = checkpoint.get(_KEY, [])
         if len(saved) == self._strategy.world_size + 1:
             if (self.bounds or self._given_bounds() or saved) != saved:
-                raise runs.another_run(self._module.trainer, f"a split before layer(s) {listed(saved[1:-1])}")
+                raise another_run(self._module.trainer, f"a split before layer(s) {listed(saved[1:-1])}")
             self.bounds = saved
         self.stages()
 
