@@ -123,6 +123,8 @@ class Finetune(Classifier):
         self.pretrained, self.freeze_statistics = pretrained, freeze_statistics
         if pretrained:
             self.history.mark = division.of_export(self.name)
+        else:  # the name alone would give only the architecture
+            self.start_options = "--model.name with --model.pretrained true"
         self._chooses = freeze_statistics is None
         self.image_size = None if image_size is None else check_int(owner, "image_size", image_size, 1)
         self.lr = None if lr is None else check_float(owner, "lr", lr, 0.0, open_low=True)

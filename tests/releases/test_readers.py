@@ -1,15 +1,20 @@
 """The second promise for the data of the recipes."""
 
 import json
+import re
+import shutil
 import zipfile
 from functools import partial
+from pathlib import Path
 
 import pytest
+import timm
 import torch
+from torch.testing import assert_close
 
-from lightning_dopt.export import division, export_checkpoint
+from lightning_dopt.export import KEY, division, export_checkpoint
 from tests.releases import readers, resumed
-from tests.support.recipe_jobs import scores
+from tests.support.recipe_jobs import checkpoint, dopt, refusal, scores
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.filterwarnings("ignore")]
 
@@ -33,7 +38,12 @@ def test_a_run_of_the_present_rules_continues_at_its_place_without_a_mark(tmp_pa
             assert (result["start"]["mark"], result["lines"]) == (None, 0), name
             saved = torch.load(tmp_path / name / "run/saved.ckpt")
             assert result["start"]["weights"] == pytest.approx(resumed.checksum(saved["state_dict"]), rel=1e-9), name
-            assert result["start"]["step"] == result["start"]["batch"] == saved["global_step"], name
+            progress = saved["loops"]["fit_loop"]["epoch_loop.batch_progress"]
+            place = saved["epoch"], progress["current"]["processed"]
+            if progress["is_last_batch"]:
+                place = saved["epoch"] + 1, 0
+            start = result["start"]
+            assert (start["step"], start["epoch"], start["batch"]) == (saved["global_step"], *place), name
 
 
 @pytest.mark.timeout(300)
@@ -64,3 +74,29 @@ def test_a_run_of_other_rules_keeps_its_classes_and_divides_as_a_new_one(tmp_pat
             data = "--data.path set --data.val_fraction 0.2 --data.cache ../cache --trainer.accelerator cpu"
             tested = scores(f"-c vision/finetune --ckpt_path {model} {data} --trainer.devices 1")
             assert ("may_have_seen_held_out" in tested) == (name == "table"), (name, model)
+
+
+def test_a_run_with_other_classes_than_a_new_one_continues_in_both_ways(tmp_path, monkeypatch, capsys):
+    zipfile.ZipFile(readers.FILES["0.7.0"]).extractall(tmp_path)
+    monkeypatch.chdir(tmp_path / "nested")
+    monkeypatch.setattr("sys.argv", ["dopt"])
+    shutil.copytree("run", "runs/a/checkpoints")
+    Path("runs/a/checkpoints/saved.ckpt").rename("runs/a/checkpoints/last.ckpt")
+    command = (
+        "fit -c vision/finetune --model.name test_vit --model.pretrained false --model.image_size 8 --model.lr 0.01 "
+        f"--model.model_args '{json.dumps(readers.NETWORK)}' --data.path set --data.batch_size 2 --data.val_fraction 0.2 "
+        "--trainer.accelerator cpu --trainer.strategy auto --trainer.max_steps 4 --allow_changes --name a"
+    )
+    advice = re.search(r"different --name; .*`dopt (export --merge)` writes as (.+)", refusal(command, capsys))
+    dopt(f"{advice[1]} runs/a model")
+    stored = {name.removeprefix("model."): value for name, value in torch.load("run/saved.ckpt")["state_dict"].items()}
+    assert_close(timm.create_model("local-dir:model", pretrained=True).state_dict(), stored, rtol=0, atol=0)
+
+    start = advice[2].replace(" with ", " ").replace("--model.name", "--model.name model")
+    dopt(f"{command} --name b {start} --model.lr 1e-9")
+    new = torch.load("runs/b/checkpoints/last.ckpt")
+    assert (new[KEY]["label_names"], new[KEY]["card"][division.MARK]) == (["cat", "dog"], [])
+    assert_close(new["state_dict"]["model.patch_embed.proj.weight"], stored["patch_embed.proj.weight"])
+
+    dopt(f"{command} --data.classes [fold0,fold1]")
+    assert (checkpoint()[KEY]["label_names"], checkpoint()["global_step"]) == (["fold0", "fold1"], 4)
