@@ -13,7 +13,13 @@ from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.checkpoints.rank_files import RankFiles
 from lightning_dopt.checkpoints.resume import restart_epoch
 from lightning_dopt.export import division
-from lightning_dopt.lightning import LightningDataModule, LightningModule, ModelCheckpoint, pytorch, rank_zero_warn
+from lightning_dopt.lightning import (
+    EarlyStopping,
+    LightningDataModule,
+    LightningModule,
+    ModelCheckpoint,
+    rank_zero_warn,
+)
 from lightning_dopt.strategies.link import has_other_machines
 
 from .data_sharing import has_unseen_replicas
@@ -77,7 +83,7 @@ class History:
                 callback.best_model_score = None
                 callback.best_k_models = {}
                 callback.kth_best_model_path = ""
-            elif isinstance(callback, pytorch.callbacks.EarlyStopping):
+            elif isinstance(callback, EarlyStopping):
                 callback.best_score = torch.tensor(math.inf if callback.mode == "min" else -math.inf)
                 callback.wait_count = 0
 
