@@ -150,8 +150,11 @@ def test_the_export_in_a_pipeline_has_the_logged_metrics(kind: str, lora: int, p
     again = TextClassifier(name, lora=lora)
     trainer("auto", 1).validate(again, LabeledTexts("two.jsonl"), ckpt_path="saves/last.ckpt", verbose=False)
     assert (again.label_names, flat(again).tolist()) == (list(WORDS), flat(module).tolist())
-    with pytest.raises(ValueError, match="comes from a run with the classes"):
+    with pytest.raises(ValueError, match="comes from a run with other training examples"):
         classify(name, "two.jsonl", model={"lora": lora})
+    Path("elk.jsonl").write_text(Path("two.jsonl").read_text().replace('"cow"', '"elk"'))
+    with pytest.raises(ValueError, match="comes from a run with the classes"):
+        classify(name, "elk.jsonl", model={"lora": lora})
 
 
 @pytest.mark.slow
