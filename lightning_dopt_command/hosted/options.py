@@ -52,7 +52,6 @@ class LauncherOptions:
     local_fits: bool
     weight: str | None
     same_data: bool
-    stay: bool
 
 
 @dataclass(frozen=True)
@@ -95,7 +94,6 @@ class _LauncherParser(argparse.ArgumentParser):
         self.add_argument("--weight", metavar="NUMBER|samples", help=weight)
         same = "on all machines: declare that their data sets are equal, if the run cannot tell that from their samples"
         self.add_argument("--same_data", action="store_true", help=same)
-        self.add_argument("--stay", action="store_true", help="has no effect, since no machine is turned away")
 
     def error(self, message: str) -> NoReturn:
         raise RefusalError(message)
