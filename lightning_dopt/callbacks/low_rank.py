@@ -20,7 +20,7 @@ from lightning_dopt.checkpoints.format import EXPORT_KEY, FORMAT, migrated
 from lightning_dopt.comm import plain
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule, Trainer, _private, rank_zero_info, rank_zero_warn
-from lightning_dopt.lowrank import earlier_layers, factor_rates, in_checkpoints, merged, notes, report
+from lightning_dopt.lowrank import factor_rates, in_checkpoints, merged, notes, report
 from lightning_dopt.lowrank.choice import DEFAULT_BLOCKS, Request, choose, ranks_of
 from lightning_dopt.lowrank.convert import Conversion, check, check_init, conversions, convert_as
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
@@ -78,14 +78,6 @@ class LowRank(Callback):
             when training starts, an optimizer with state for the dense weights.
     """
 
-    init: Literal["random", "svd"] = "random"  # also for pickles without them
-    factor_lr = 1.0
-    calibration_batches = 16
-    merge: bool | None = None
-    _has_default_method = False
-    _writes: LostWrites | None = None
-    _successors: Successors | None = None
-
     def __init__(
         self,
         rank: Rank = None,
@@ -103,7 +95,7 @@ class LowRank(Callback):
         self.rank, self.method, self.blocks, self.targets = rank, lowrank.method(method), blocks, targets
         self.budget, self.profile = budget, profile
         check_init(self.method, init)
-        self.init = init
+        self.init: Literal["random", "svd"] = init
         self.factor_lr = check_float("LowRank", "factor_lr", factor_lr, 0.0, open_low=True)
         self.calibration_batches = check_int("LowRank", "calibration_batches", calibration_batches, 0)
         self.merge = None if merge is None else check_flag("LowRank", "merge", merge)
@@ -113,15 +105,20 @@ class LowRank(Callback):
             )
         self._has_default_method = method is _DEFAULT_METHOD
         self._first_step: low_rank_checks.FirstStep | None = None
+        self._writes: LostWrites | None = None
+        self._successors: Successors | None = None
         _extend_lightning()
         self._conversions: list[Conversion] = []
         self._restarted = 0
         self._measured_from: int | None = None
 
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"format": FORMAT}
+
     def __setstate__(self, state: dict[str, Any]) -> None:
         # A spawned process has not run the constructor.
         _extend_lightning()
-        vars(self).update(state)
+        vars(self).update(migrated("low-rank callback", state))
 
     def __repr__(self) -> str:
         # Each option that takes a codec quotes a wrong value in its refusal.
@@ -207,11 +204,12 @@ class LowRank(Callback):
         chosen = list(start.chosen.values())
         check(module, self.method, chosen, self.init, start.recovered)
         if path is not None and trainer.strategy.restore_checkpoint_after_setup:
-            # Such a strategy loads the weights too late for them to bring the layers of an earlier release.
-            chosen = low_rank_files.conversions_at(path, self._has_options) or chosen
+            # Such a strategy loads the weights too late for them to bring their own layers.
+            chosen = low_rank_files.conversions_at(path, module, self._has_options) or chosen
         link = link_of(trainer)
         if link is not None and link.shapes and stage == "fit":
-            chosen = earlier_layers.of_run(dict(link.shapes), module, request, chosen)
+            call = module, request, [each for each in chosen if not each.get("frozen")]
+            chosen = migrated("low-rank weights", {"shapes": dict(link.shapes)}, call)["conversions"] or chosen
         self._successors = Successors(module, ranks_of(chosen))
         convert = partial(start.convert, request, chosen, self.init)
         approximates = self.init == "svd" and not self.method.keeps_weights and path is None
@@ -233,7 +231,6 @@ class LowRank(Callback):
 
     @property
     def _merges(self) -> bool:
-        # Programs for the earlier methods count on the low-rank layers after a fit.
         return isinstance(self.method, lowrank.Diagonal) if self.merge is None else self.merge
 
     def _merge(self, trainer: Trainer, module: LightningModule) -> None:
@@ -245,7 +242,7 @@ class LowRank(Callback):
             rank_zero_warn("LowRank(merge=True): this rank has only a part of the model; merge with `dopt export`")
 
     def _has_options(self, options: dict[str, Any]) -> bool:
-        # Earlier releases have stored the name of the stack that they found.
+        # The default stands for whichever stack was found.
         blocks = DEFAULT_BLOCKS if self.blocks == DEFAULT_BLOCKS else options["blocks"]
         return options | {"blocks": blocks} == self._options()
 
@@ -350,10 +347,11 @@ class LowRank(Callback):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """See ``Callback``."""
-        self._restarted = migrated("low-rank", state_dict)["restarted"]
-        # The weights may have brought the layers of an earlier release.
-        self._conversions = in_checkpoints.conversions_in({"callbacks": {"": state_dict}}, None)
-        saved = state_dict.get("factor_lr", 1.0)
+        state = migrated("low-rank", state_dict)
+        self._restarted = state["restarted"]
+        # The weights may have brought their own layers.
+        self._conversions = state["conversions"]
+        saved = state["factor_lr"]
         # The groups of the optimizer must be those of the checkpoint.
         if (saved == 1.0) != (self.factor_lr == 1.0):
             rank_zero_warn(f"LowRank: the resumed run continues as it began, with factor_lr={saved:g}")

@@ -16,11 +16,12 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch import nn
 
 from lightning_dopt._utils import user_code
 from lightning_dopt._utils.patch import patch, patched, wrap_once
 from lightning_dopt.callbacks.low_rank_checks import has_shards, is_average, knows_factors
-from lightning_dopt.checkpoints.format import EXPORT_KEY
+from lightning_dopt.checkpoints.format import EXPORT_KEY, migrated
 from lightning_dopt.comm import plain
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private
@@ -158,7 +159,7 @@ def unmerge_after_hooks(strategy: Any, checkpoint: Any) -> None:
         wrap_once(strategy, "load_model_state_dict", load_factors)
 
 
-def conversions_at(path: Any, are_own: Callable[[dict[str, Any]], bool]) -> list[Conversion]:
+def conversions_at(path: Any, module: nn.Module, are_own: Callable[[dict[str, Any]], bool]) -> list[Conversion]:
     """Return the conversions in a local folder of shards, if the callback that has written it had these options."""
     file = Path(path, "meta.pt")
     if not file.is_file():
@@ -169,5 +170,5 @@ def conversions_at(path: Any, are_own: Callable[[dict[str, Any]], bool]) -> list
     except Exception:  # the strategy reads the same file next, with the user's trust, and reports its faults
         return []
     state = in_checkpoints.callback_state(checkpoint)
-    found = state.get("conversions", []) if state and are_own(state["options"]) else []
-    return [each for each in found if "layers" in each]
+    found = in_checkpoints.conversions_in(checkpoint, None) if state and are_own(state["options"]) else []
+    return [migrated("low-rank conversion", each, module) for each in found]

@@ -10,6 +10,7 @@ from typing import Any, Literal
 from torch import nn
 
 from lightning_dopt._utils.checks import check_choice
+from lightning_dopt.checkpoints.format import FORMAT
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank import ranks, stacks, uses
 from lightning_dopt.lowrank.ends import ends
@@ -24,7 +25,7 @@ Conversion = dict[str, Any]
 
 ``blocks`` is the name of the stack. ``layers`` has the rank of each layer by its name there, or 0 if it stays dense at the start
 of a run. ``plain`` lists those that get plain factors instead of the ``method``'s layer. ``runs`` has the first block and the end
-of each run of blocks that the method treats together. Files from before 0.5.0 have the arguments of ``convert`` instead.
+of each run of blocks that the method treats together.
 ``frozen`` may mark a teacher, and ``init`` a start from pretrained weights.
 """
 DEFAULT_BLOCKS = "model.layers"
@@ -66,24 +67,28 @@ class Roles:
     plain: set[str]
 
 
-def choose(model: nn.Module, request: Request, spares: bool = True) -> list[Conversion]:
+def choose(model: nn.Module, request: Request) -> list[Conversion]:
     """Return the conversions for a request. They have no layers if none would become smaller.
-
-    Args:
-        model: The dense model.
-        request: The request.
-        spares: ``False`` also converts the ends of networks in lists, and layers that grow, as an earlier release has.
 
     Raises:
         ValueError: no layer can be converted, or the request names something that the model lacks.
     """
-    found = _stacks(model, request.blocks)
-    _check_targets(found, request)
+    found = stacks_of(model, request.blocks)
     has_named_layers = request.targets is not None or request.blocks not in ("*", DEFAULT_BLOCKS)
     spared = set() if has_named_layers else ends(model, found)
+
+    def is_spared(path: str, growth: int) -> bool:
+        # LoRA and Grass add to the weights. They save gradients and moments.
+        return path in spared or (not request.method.keeps_weights and growth >= 0)
+
+    return with_ranks(model, roles_in(model, found, request), request, is_spared)
+
+
+def roles_in(model: nn.Module, found: Sequence[Stack], request: Request) -> list[Roles]:
+    """Return the stacks in which a request can convert layers, with only those layers."""
+    _check_targets(found, request)
     _leave_dense(model, found, request)
-    chosen = [_roles(model, stack, request) for stack in found if stack.weights]
-    return with_ranks(model, chosen, request, spared if spares else None)
+    return [_roles(model, stack, request) for stack in found if stack.weights]
 
 
 def ranks_of(chosen: Sequence[Conversion]) -> dict[str, int]:
@@ -91,7 +96,8 @@ def ranks_of(chosen: Sequence[Conversion]) -> dict[str, int]:
     return {joined(each["blocks"], name): rank for each in chosen for name, rank in each["layers"].items()}
 
 
-def _stacks(model: nn.Module, blocks: str) -> list[Stack]:
+def stacks_of(model: nn.Module, blocks: str) -> list[Stack]:
+    """Return the stacks that the argument ``blocks`` names."""
     modules = dict(model.named_modules(remove_duplicate=False))
     if blocks == "*" or (blocks == DEFAULT_BLOCKS and not isinstance(modules.get(blocks), stacks.CONTAINERS)):
         _check_untouched(model, blocks)
@@ -195,9 +201,9 @@ def _chains(stack: Stack, served: list[stacks.Block]) -> tuple[list[range], list
 
 
 def with_ranks(
-    model: nn.Module, chosen: Sequence[Roles], request: Request, spared: Collection[str] | None = None
+    model: nn.Module, chosen: Sequence[Roles], request: Request, is_spared: Callable[[str, int], bool]
 ) -> list[Conversion]:
-    """Give the layers of some stacks their ranks. Unless ``spared`` is ``None``, those and the layers that grow stay dense."""
+    """Give the layers of some stacks their ranks. ``is_spared`` gets a layer's path and the weights that it would gain."""
     method = request.method
     low: list[TargetLayer] = []
     depth = 0
@@ -217,10 +223,7 @@ def with_ranks(
         return method.cost(layer.linear, rank, layer.block == 0) - before
 
     def stays_dense(layer: TargetLayer, rank: int) -> bool:
-        if spared is None:
-            return False
-        # LoRA and Grass add to the weights. They save gradients and moments.
-        return layer.path in spared or (not method.keeps_weights and growth(layer, rank) >= 0)
+        return is_spared(layer.path, growth(layer, rank))
 
     if request.budget is None:
         found = ranks.given(request.rank, low, depth)
@@ -272,19 +275,10 @@ def _as_data(roles: Roles, rank_of: dict[str, int], method: Method) -> Conversio
         if matrix.path in rank_of or matrix.path not in roles.plain:
             layers[matrix.path.removeprefix(f"{stack.path}.")] = rank_of.get(matrix.path, 0)
     return {
+        "format": FORMAT,
         "method": as_data(method),
         "blocks": stack.path,
         "layers": layers,
         "plain": [name for name in layers if joined(stack.path, name) in roles.plain],
         "runs": [[run.start, run.stop] for run in roles.runs],
     }
-
-
-def choose_as_before(model: nn.Module, request: Request) -> list[Conversion]:
-    """Return the conversion of releases before 0.5.0, for their weights: each ``nn.Linear`` of the stack ``request.blocks``."""
-    stack = stacks.stack_at(request.blocks, model.get_submodule(request.blocks))
-    names = [name for name, each in stack.blocks[0].items() if type(each.layer) is nn.Linear and request.names(name)]
-    if not names or not all(name in block for block in stack.blocks for name in names):
-        raise RefusalError(f"convert(blocks={request.blocks!r}): lacks layers that the saved model has converted")
-    stack.blocks = [{name: block[name] for name in names} for block in stack.blocks]
-    return with_ranks(model, [Roles(stack, [range(len(stack.blocks))], set())], request)

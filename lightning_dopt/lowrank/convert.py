@@ -11,9 +11,10 @@ from torch import Tensor, nn
 
 from lightning_dopt._utils import user_code
 from lightning_dopt._utils.checks import check_choice
+from lightning_dopt.checkpoints.format import migrated
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lowrank import _private, earlier_layers, notes, products, recovery, report
-from lightning_dopt.lowrank.choice import Conversion, Request, choose, choose_as_before, ranks_of
+from lightning_dopt.lowrank import _private, notes, products, recovery, report
+from lightning_dopt.lowrank.choice import Conversion, Request, choose, ranks_of
 from lightning_dopt.lowrank.cross_layer import FirstLinear, open_passes_in
 from lightning_dopt.lowrank.matrices import Matrix, is_conv1d, joined
 from lightning_dopt.lowrank.merging import make_dense
@@ -95,7 +96,8 @@ def check(model: nn.Module, method: Method, chosen: list[Conversion], init: str,
 
 def apply(model: nn.Module, request: Request, chosen: list[Conversion], init: str) -> list[float]:
     """Make the chosen conversions. Return the relative error of each weight that an SVD has replaced."""
-    _accept_earlier_weights(model, request, chosen)
+    if not conversions(model):
+        _private.before_loading(model, partial(_follow_weights, request, chosen))
     return _install(model, request.method, chosen, by_svd=init == "svd" and not request.method.keeps_weights)
 
 
@@ -124,14 +126,13 @@ def convert_as(model: nn.Module, saved: Sequence[Conversion]) -> None:
     for each in saved:
         if each["blocks"] in done:
             continue
-        method = from_data(each["method"])
         try:
-            listed = [each] if "layers" in each else choose_as_before(model, Request(**each | {"method": method}))
-            for path in ranks_of(listed):
+            conversion = migrated("low-rank conversion", each, model)
+            for path in ranks_of([conversion]):
                 Matrix.at(model, path)
         except AttributeError as error:
             raise RefusalError(f"the model lacks layers that the saved one has converted: {error}") from None
-        by_method.setdefault(method, []).extend(listed)
+        by_method.setdefault(from_data(each["method"]), []).append(conversion)
     with torch.random.fork_rng(devices=[]):
         for method, listed in by_method.items():
             _install(model, method, listed)
@@ -215,36 +216,20 @@ def _join_blocks(model: nn.Module, method: Method, conversion: Conversion) -> No
         stack.requires_grad_(False)
 
 
-def _accept_earlier_weights(model: nn.Module, request: Request, chosen: list[Conversion]) -> None:
-    """If the same call gave other layers in an earlier release, let the model take those when it loads weights that have them."""
-    if conversions(model):
-        return
-    oldest = earlier_layers.before_0_5(model, request, chosen)
-    unspared = earlier_layers.before_0_6(model, request)
-    follow = partial(_follow_earlier_weights, chosen, oldest, unspared=unspared, has_budget=request.budget is not None)
-    _private.before_loading(model, follow)
-
-
-def _follow_earlier_weights(
-    chosen: list[Conversion],
-    oldest: list[Conversion],
-    model: nn.Module,
-    state: dict[str, Any],
-    prefix: str,
-    *_: Any,
-    unspared: Sequence[Conversion] = (),
-    has_budget: bool = False,
+def _follow_weights(
+    request: Request, chosen: list[Conversion], model: nn.Module, state: dict[str, Any], prefix: str, *_: Any
 ) -> None:
-    """Models that were pickled whole refer to this function."""
-    if not conversions(model) or ranks_of(conversions(model)) != ranks_of(chosen):
+    """Before a model loads weights that do not fit, give it the layers that the same request had when they were stored."""
+    shapes = {name.removeprefix(prefix): getattr(value, "shape", None) for name, value in state.items()}
+    own = [(name, weight) for name, weight in model.named_parameters() if not nn.parameter.is_lazy(weight)]
+    if all(shapes.get(name) == weight.shape for name, weight in own) or ranks_of(conversions(model)) != ranks_of(
+        chosen
+    ):
         return
-    saved = {name.removeprefix(prefix): getattr(value, "shape", None) for name, value in state.items()}
-    earlier = earlier_layers.that_fit(notes.without_advice(saved), chosen, oldest, list(unspared), has_budget)
-    if earlier:
-        targets = list(dict.fromkeys(name.partition(".")[2] or name for each in earlier for name in each["layers"]))
+    if stored := migrated("low-rank weights", {"shapes": shapes}, (model, request, chosen))["conversions"]:
         make_dense(model)
-        convert_as(model, earlier)
+        convert_as(model, stored)
         user_code.warn_on_first_rank(
-            f"these weights are from a release that converted other layers, and the model now has those, {targets}; an "
-            "optimizer that exists already lacks them, so create it after loading"
+            "these weights are from a release that converted other layers, and the model now has those; an optimizer that "
+            "exists already lacks them, so create it after loading"
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from lightning_dopt.checkpoints.format import EXPORT_KEY
+from lightning_dopt.checkpoints.format import EXPORT_KEY, migrated
 from lightning_dopt.lowrank.convert import Conversion
 
 _NOT_MATRICES = ("CRNet", "CoLA")
@@ -19,10 +19,8 @@ def callback_state(checkpoint: Mapping[str, Any]) -> dict[str, Any]:
 
 def conversions_in(checkpoint: Mapping[str, Any], about: Mapping[str, Any] | None) -> list[Conversion]:
     """Return the conversions of a checkpoint's module, from the callback's state or the description ``about``."""
-    state = callback_state(checkpoint)
-    found = state.get("conversions") or (about or {}).get("low_rank") or state.get("options") or []
-    # Earlier releases have stored only the options of the callback.
-    return [found] if isinstance(found, dict) else found
+    state = {"conversions": (about or {}).get("low_rank", [])} | callback_state(checkpoint)
+    return migrated("low-rank", state)["conversions"] if any(state.values()) else []
 
 
 def make_ordinary(checkpoint: dict[str, Any]) -> None:
@@ -42,8 +40,6 @@ def of_network(about: Mapping[str, Any]) -> list[Conversion]:
 
 def can_merge(conversions: list[Conversion]) -> bool:
     """Check that each converted layer equals one matrix."""
-    return all(each["method"]["name"] not in _NOT_MATRICES or _is_plain(each) for each in conversions)
-
-
-def _is_plain(conversion: Conversion) -> bool:
-    return "layers" in conversion and set(conversion["layers"]) == set(conversion["plain"])
+    of_no_matrices = [each for each in conversions if each["method"]["name"] in _NOT_MATRICES]
+    present = [migrated("low-rank conversion", each) for each in of_no_matrices]
+    return all(set(each["layers"]) == set(each["plain"]) for each in present)

@@ -95,11 +95,6 @@ def joined(*names: str) -> str:
     return ".".join(name for name in names if name)
 
 
-def without_wrappers(path: str) -> str:
-    """Return a path without the wrappers that CR-Net puts around blocks."""
-    return ".".join(part for part in path.split(".") if part != "block")
-
-
 def matrices(model: nn.Module) -> Iterator[Matrix]:
     """Yield the matrices of a model in the order of its modules."""
     for path, layer in model.named_modules():

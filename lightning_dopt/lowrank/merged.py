@@ -12,6 +12,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from lightning_dopt._utils import user_code
+from lightning_dopt.checkpoints.format import FORMAT, migrated
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.lowrank import _private, forms, in_checkpoints, notes
 from lightning_dopt.lowrank.convert import conversions, convert_as
@@ -92,13 +93,18 @@ def show_factors(stack: ExitStack, model: nn.Module) -> None:
     """Give a merged model its factors, as strategies expect. When the stack is closed, it has the same dense layers as before."""
     if not is_merged(model) or _kept(model) is None:
         return
+    keep_layers(stack, model)
+    unmerge(model)
+    notes.add_to_save_pretrained(model, conversions, merge_checkpoint)
+
+
+def keep_layers(stack: ExitStack, model: nn.Module) -> None:
+    """When the stack is closed, give a model the layers that it has now."""
     for part in model.modules():
         own = {name: copy.copy(value) if name in OF_TORCH else value for name, value in vars(part).items()}
         stack.callback(_restore, part, type(part), own)
     for weight in model.parameters():
         stack.callback(weight.requires_grad_, weight.requires_grad)
-    unmerge(model)
-    notes.add_to_save_pretrained(model, conversions, merge_checkpoint)
 
 
 def _restore(part: nn.Module, kind: type, attributes: dict[str, Any]) -> None:
@@ -131,8 +137,13 @@ def merge_checkpoint(model: nn.Module, checkpoint: dict[str, Any]) -> dict[str, 
         if not own_products and f"{path}.weight" not in state:
             user_code.warn(f"LowRank: a hook has dropped or renamed factors, so the checkpoint has no dense {path}")
     if products:
-        checkpoint[KEY] = {"factors": factors, "products": list(products), "digests": digests(products.values())}
-        checkpoint[KEY]["types"] = [str(each.dtype) for each in factors.values()]
+        checkpoint[KEY] = {
+            "format": FORMAT,
+            "factors": factors,
+            "products": list(products),
+            "digests": digests(products.values()),
+            "types": [str(each.dtype) for each in factors.values()],
+        }
     return checkpoint
 
 
@@ -149,9 +160,11 @@ def with_dense_networks(value: Any, model: nn.Module) -> Any:
 
 def is_edited(checkpoint: dict[str, Any]) -> bool:
     """Return whether the dense weights of a merged checkpoint have changed without their factors."""
-    kept = checkpoint.get(KEY, {})
-    # Files of 0.6.0 have no hashes, and a plugin may have cast all tensors alike.
-    if "digests" not in kept or kept["types"] != [str(each.dtype) for each in kept["factors"].values()]:
+    if KEY not in checkpoint:
+        return False
+    kept = migrated("low-rank factors", checkpoint[KEY])
+    # A plugin may have cast all tensors alike.
+    if kept["types"] != [str(each.dtype) for each in kept["factors"].values()]:
         return BY_HOOK in kept
     products = map(checkpoint["state_dict"].get, kept["products"])
     plain = [each for each in products if isinstance(each, Tensor) and each.is_floating_point() and not each.is_sparse]

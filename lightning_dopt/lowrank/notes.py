@@ -27,7 +27,7 @@ OTHER_DATA = "a shrunk model keeps what its training data use, and can be far wo
 
 
 def without_advice(state: dict[str, Any]) -> dict[str, Any]:
-    """Return the weights of a checkpoint without the entry :data:`ADVICE`, in the words of any release."""
+    """Return the weights of a checkpoint without the entry :data:`ADVICE`."""
     return {name: value for name, value in state.items() if _NOTE not in name}
 
 

@@ -103,7 +103,7 @@ class Start:
         for each in sorted(chosen, key=lambda each: each["blocks"] in self._originals):
             stack = each["blocks"]
             if each["layers"] != self.chosen.get(stack, {}).get("layers"):
-                continue  # the weights of an earlier release follow
+                continue  # stored weights have brought these layers, and fill them
             if stack in self._originals:
                 state = model.get_submodule(self._originals[stack]).state_dict()
                 factors = {name: value for name, value in state.items() if name not in dense_names[stack]}

@@ -5,6 +5,7 @@
 | ``states`` | the states in checkpoints, from each format to the next |
 | ``engines`` | those parts of them that depend on the present plan |
 | ``recipes`` | the checkpoints, hosted runs and exports of the recipes |
+| ``low_rank`` | the conversions and the weights of low-rank models |
 | ``configurations`` | the YAML that ``dopt fit`` has saved |
 | ``pickles`` | components in hyperparameters |
 | ``paths`` | the class paths in the last two |

@@ -24,6 +24,7 @@ _MOVED = {
     "fragments": "sync.what",
     "local": "corrections",
     "local_learning": "strategies.local_learning",
+    "lowrank.convert._follow_earlier_weights": "_utils.patch.ignore",  # a hook in models that were pickled whole
     "lowrank.peers": "lowrank.cola_sltrain",
     "measures": "contrib.measures",
     "messages": "contrib.messages",

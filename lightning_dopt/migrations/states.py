@@ -20,7 +20,7 @@ from typing import Any
 
 from lightning_dopt._utils.identity import difference, identity, parsed
 from lightning_dopt.checkpoints.format import FORMAT, State
-from lightning_dopt.migrations import engines, recipes
+from lightning_dopt.migrations import engines, low_rank, recipes
 
 
 def migrate(kind: str, state: Mapping[str, Any], into: Any) -> State:
@@ -164,6 +164,10 @@ _STEPS: list[dict[str, Callable[[State], State]]] = [
         "hosted recipe": recipes.hosted_run_8,
         "hosted model": recipes.hosted_model_8,
         "timm export": recipes.timm_export_8,
+        "low-rank": low_rank.state_8,
+        "low-rank callback": low_rank.pickle_8,
+        "low-rank conversion": low_rank.conversion_8,
+        "low-rank factors": low_rank.factors_8,
     },
 ]
 """Entry ``k`` leads from format ``k`` to ``k + 1``, for each kind of state that has changed."""
@@ -171,5 +175,7 @@ _FITS: dict[str, Callable[[State, Any], State]] = {
     "engine": engines.for_engine,
     "plan": engines.for_plan,
     "hub": _hub_for_rule,
+    "low-rank conversion": low_rank.for_model,
+    "low-rank weights": low_rank.for_call,
 }
 """The last step, which needs what the state is loaded into."""

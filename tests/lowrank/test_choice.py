@@ -9,10 +9,11 @@ from torch import nn
 
 from lightning_dopt import lowrank
 from lightning_dopt.callbacks import LowRank
-from lightning_dopt.lowrank.choice import Request, choose, ranks_of
+from lightning_dopt.lowrank.choice import Request, ranks_of
 from lightning_dopt.lowrank.convert import conversions, convert_as
 from lightning_dopt.lowrank.matrices import matrices
 from lightning_dopt.lowrank.report import count
+from lightning_dopt.migrations.low_rank import before_0_6
 from tests.lowrank.models import Net
 from tests.support.trainer_tools import Regressor, adam, on_ranks, regression, trainer
 from tests.support.versions import SHARDS
@@ -115,7 +116,7 @@ def test_a_method_that_never_runs_is_no_obstacle():
 def earlier_choice(model, method, without=None, **size):
     """With layers that grow, and without one that the model's code writes."""
     targets = without and [name for name, _ in model.blocks[0].named_children() if name != without]
-    return choose(model, Request(lowrank.method(method), targets=targets, **size), spares=False)
+    return before_0_6(model, Request(lowrank.method(method), targets=targets, **size))
 
 
 @pytest.mark.parametrize("without", [None, "up"])
@@ -149,7 +150,7 @@ def test_a_run_of_the_earlier_choice_resumes_with_its_layers(strategy, tmp_path,
 
     def job(rank):
         with monkeypatch.context() as patches:
-            patches.setitem(choose.__globals__, "ends", lambda *_: None)
+            patches.setattr("lightning_dopt.callbacks.low_rank.choose", before_0_6)
             fit(2)[0].save_checkpoint(tmp_path / "last.ckpt")
             _, right = fit(4)
         assert not torch.allclose(fit(4)[1], right)

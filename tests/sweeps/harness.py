@@ -18,8 +18,9 @@ from lightning_dopt._utils.patch import patched
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.engine.codec_ladder import CodecLadder
 from lightning_dopt.errors import Refusal
-from lightning_dopt.lowrank.choice import Request, choose
+from lightning_dopt.lowrank.choice import Request
 from lightning_dopt.lowrank.convert import apply
+from lightning_dopt.migrations.low_rank import before_0_6
 from tests.support.trainer_tools import on_ranks
 from tests.sweeps.cases import fit, seed
 
@@ -228,7 +229,7 @@ class Trial:
         before = loss()
         # `convert` would leave all layers dense, since factors of full rank are larger than their matrices.
         request = Request(**self.case.low_rank | {"method": lowrank.Factored(), "rank": 1.0})
-        assert apply(self.model, request, choose(self.model, request, spares=False), "svd")
+        assert apply(self.model, request, before_0_6(self.model, request), "svd")
         return before, loss()
 
     def _check_resume(self, found):
