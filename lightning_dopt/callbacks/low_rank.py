@@ -63,6 +63,7 @@ class LowRank(Callback):
         budget: Instead of ``rank``: the number of parameters, or below 1 their share of those of the dense model.
         profile: How ``budget`` is spread: ``"uniform"``, or ``"middle"`` for larger ranks in the middle blocks.
         init: ``"random"`` starts from scratch, and ``"svd"`` from the factors that change each pretrained layer's output least.
+            ``None`` starts a new model from scratch, and refuses a trained one.
         factor_lr: The learning rate of the factors, as a share of that of their group in the optimizer. Unless it is 1, they get
             groups of their own, after all others.
         calibration_batches: The training batches of each rank on which ``init="svd"`` looks at the layers' outputs. With 0 it
@@ -87,7 +88,7 @@ class LowRank(Callback):
         budget: int | float | None = None,
         profile: Literal["uniform", "middle"] = "uniform",
         *,
-        init: Literal["random", "svd"] = "random",
+        init: Literal["random", "svd"] | None = None,
         factor_lr: float = 1.0,
         calibration_batches: int = 16,
         merge: bool | None = None,
@@ -95,7 +96,7 @@ class LowRank(Callback):
         self.rank, self.method, self.blocks, self.targets = rank, lowrank.method(method), blocks, targets
         self.budget, self.profile = budget, profile
         check_init(self.method, init)
-        self.init: Literal["random", "svd"] = init
+        self.init: Literal["random", "svd"] | None = init
         self.factor_lr = check_float("LowRank", "factor_lr", factor_lr, 0.0, open_low=True)
         self.calibration_batches = check_int("LowRank", "calibration_batches", calibration_batches, 0)
         self.merge = None if merge is None else check_flag("LowRank", "merge", merge)
@@ -184,7 +185,7 @@ class LowRank(Callback):
             if not merged.unmerge(module):
                 delattr(module, _MARK)
         before = getattr(module, _MARK, None)
-        if before is None and stage != "fit" and path is None and self._merges and self.init == "random":
+        if before is None and stage != "fit" and path is None and self._merges and self.init != "svd":
             # It may have loaded a merged checkpoint, and new factors would discard those weights.
             self._conversions = []
             return
@@ -199,17 +200,20 @@ class LowRank(Callback):
     def _convert_dense(self, trainer: Trainer, module: Any, stage: str, path: Any, was_merged: bool) -> None:
         weights = report.count(module.parameters())
         request = Request(self.method, self.blocks, self.targets, self.rank, self.budget, self.profile)
-        from_scratch = self.init == "random" and not self.method.keeps_weights
+        from_scratch = self.init != "svd" and not self.method.keeps_weights
         start = Start(module, choose(module, request), from_scratch, was_merged)
         chosen = list(start.chosen.values())
-        check(module, self.method, chosen, self.init, start.recovered)
+        link = link_of(trainer)
+        shapes_of_run = link.shapes if link is not None and stage == "fit" else None
+        # A checkpoint or a hosted run replaces the weights anyway.
+        init = (self.init or "random") if path is not None or shapes_of_run else self.init
+        check(module, self.method, chosen, init, start.recovered)
         if path is not None and trainer.strategy.restore_checkpoint_after_setup:
             # Such a strategy loads the weights too late for them to bring their own layers.
             chosen = low_rank_files.conversions_at(path, module, self._has_options) or chosen
-        link = link_of(trainer)
-        if link is not None and link.shapes and stage == "fit":
+        if shapes_of_run:
             call = module, request, [each for each in chosen if not each.get("frozen")]
-            chosen = migrated("low-rank weights", {"shapes": dict(link.shapes)}, call)["conversions"] or chosen
+            chosen = migrated("low-rank weights", {"shapes": dict(shapes_of_run)}, call)["conversions"] or chosen
         self._successors = Successors(module, ranks_of(chosen))
         convert = partial(start.convert, request, chosen, self.init)
         approximates = self.init == "svd" and not self.method.keeps_weights and path is None

@@ -22,6 +22,7 @@ from lightning_dopt.lowrank.method import RECORD, FactoredLinear, Method, replac
 from lightning_dopt.lowrank.ranks import Rank, TargetLayer
 from lightning_dopt.lowrank.registry import from_data
 from lightning_dopt.lowrank.registry import method as named
+from lightning_dopt.lowrank.trained import first_trained
 
 __all__ = ["Conversion", "apply", "check", "check_init", "conversions", "convert", "convert_as"]
 
@@ -35,7 +36,7 @@ def convert(
     budget: int | float | None = None,
     profile: Literal["uniform", "middle"] = "uniform",
     *,
-    init: Literal["random", "svd"] = "random",
+    init: Literal["random", "svd"] | None = None,
 ) -> nn.Module:
     """Replace the matrices in the blocks of a model by low-rank layers, in place; call it before creating an optimizer.
 
@@ -58,14 +59,15 @@ def convert(
             model. The largest ranks within the budget are used.
         profile: Distribution of ``budget``: ``"uniform"``, or ``"middle"``: larger ranks in the middle blocks, smaller ones at
             both ends, which the CR-Net paper recommends (the exact shape is ours).
-        init: ``"svd"`` starts each layer as the best approximation of its weight. It needs layers that equal a matrix.
+        init: ``"random"`` discards the weights. ``None`` does so for a new model, and refuses a trained one.
+            ``"svd"`` starts each layer as the best approximation of its weight. It needs layers that equal a matrix.
             A warning says if the error is large. The callback ``LowRank`` also looks at data, and keeps much more.
 
     Returns:
         The model.
 
     Raises:
-        ValueError: an argument out of range, or a model in which nothing can be converted; the message has the reason.
+        ValueError: an argument out of range, a model in which nothing can be converted, or trained weights without ``init``.
     """
     request = Request(named(method), blocks, targets, rank, budget, profile)
     check_init(request.method, init)
@@ -76,8 +78,10 @@ def convert(
     return model
 
 
-def check(model: nn.Module, method: Method, chosen: list[Conversion], init: str, kept: Collection[str] = ()) -> None:
-    """Warn of what some conversions would lose. The layers that are ``kept`` lose nothing."""
+def check(
+    model: nn.Module, method: Method, chosen: list[Conversion], init: str | None, kept: Collection[str] = ()
+) -> None:
+    """Refuse conversions that would lose trained weights. The layers that are ``kept`` lose nothing."""
     low = [Matrix.at(model, path) for path, rank in ranks_of(chosen).items() if rank]
     if init == "svd" and any(matrix.weight.is_meta for matrix in low):
         raise RefusalError("convert(init='svd'): the weights are on the meta device; load them first")
@@ -86,24 +90,24 @@ def check(model: nn.Module, method: Method, chosen: list[Conversion], init: str,
             "LowRank: nothing is saved, since no layer between the first and the last would become smaller; lower the rank or "
             "the budget, or name layers with targets="
         )
-    dropped = [matrix for matrix in low if matrix.path not in kept]
-    if init == "random" and not method.keeps_weights and report.look_trained(dropped):
-        user_code.warn_on_first_rank(
-            "LowRank: the weights look pretrained, and this conversion discards them; keep them with method='lora', or "
-            "approximate them with method='factored', init='svd'"
+    if init is None and not method.keeps_weights and (path := first_trained(model, chosen, kept)):
+        raise RefusalError(
+            f"LowRank: {path} seems to be trained; approximate the weights with method='factored', init='svd', keep them with "
+            "method='lora', or discard them with init='random'"
         )
 
 
-def apply(model: nn.Module, request: Request, chosen: list[Conversion], init: str) -> list[float]:
+def apply(model: nn.Module, request: Request, chosen: list[Conversion], init: str | None) -> list[float]:
     """Make the chosen conversions. Return the relative error of each weight that an SVD has replaced."""
     if not conversions(model):
         _private.before_loading(model, partial(_follow_weights, request, chosen))
     return _install(model, request.method, chosen, by_svd=init == "svd" and not request.method.keeps_weights)
 
 
-def check_init(method: Method, init: str) -> None:
+def check_init(method: Method, init: str | None) -> None:
     """Refuse a start that a method cannot have."""
-    check_choice("convert", "init", init, ("random", "svd"))
+    if init is not None:
+        check_choice("convert", "init", init, ("random", "svd"))
     if init == "svd" and not (method.keeps_weights or (method.equals_matrix and method.plain_elsewhere)):
         raise RefusalError(
             f"convert(init='svd'): a layer of {type(method).__name__} is no matrix; use method='factored'"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -14,24 +13,12 @@ from lightning_dopt._utils import user_code
 from lightning_dopt.lowrank.choice import Conversion
 from lightning_dopt.lowrank.grass import GrassLinear
 from lightning_dopt.lowrank.lora import lora_layers
-from lightning_dopt.lowrank.matrices import Matrix
 from lightning_dopt.lowrank.method import Factors, Method
 from lightning_dopt.lowrank.products import WeightFactors
 
 Layout = tuple[tuple[str, int], ...]
-TRAINED = 1.3
-"""The largest singular value of a matrix, against that of random entries of its size, from which on it looks trained."""
 FAR = 0.25
 """The mean relative error of approximated weights from which on it is worth a warning."""
-_SAMPLE = 8
-_SIDE = 512
-
-
-def look_trained(matrices: Sequence[Matrix]) -> bool:
-    """Return whether most of a sample of some matrices look trained."""
-    readable = [matrix for matrix in matrices if not matrix.weight.is_meta and min(matrix.shape) >= 16]
-    sample = readable[:: max(1, len(readable) // _SAMPLE)]
-    return 2 * sum(leading_share(matrix) > TRAINED for matrix in sample) > len(sample)
 
 
 @torch.no_grad()
@@ -47,15 +34,6 @@ def warn_if_far(errors: Sequence[float], advice: str) -> None:
         user_code.warn_on_first_rank(
             f"LowRank: the SVD changes the weights by {mean:.0%} of their norm, which can ruin a pretrained model; {advice}"
         )
-
-
-def leading_share(matrix: Matrix) -> float:
-    """Return the largest singular value of a corner of a matrix, against the limit for independent entries."""
-    weight = matrix.weight.detach()
-    rows = weight if weight.dim() == 2 else weight.reshape(-1, matrix.shape[1])
-    corner = rows[:_SIDE, :_SIDE].to("cpu", torch.float32).nan_to_num()
-    limit = float(corner.square().mean().sqrt()) * sum(map(math.sqrt, corner.shape))
-    return float(torch.linalg.matrix_norm(corner, 2)) / limit if limit else 0.0
 
 
 def factors_of(model: nn.Module) -> Iterator[nn.Parameter]:
@@ -80,7 +58,9 @@ def layouts(model: nn.Module) -> dict[str, Layout]:
     return {path: tuple((name, count([each])) for name, each in part.named_parameters()) for path, part in parts}
 
 
-def summary(model: nn.Module, before: int, made: Sequence[Conversion], method: Method, init: str, kept: int) -> str:
+def summary(
+    model: nn.Module, before: int, made: Sequence[Conversion], method: Method, init: str | None, kept: int
+) -> str:
     """Return one line about a conversion of a model that had ``before`` weights, and ``kept`` merged layers."""
     layers = sum(rank > 0 for each in made for rank in each["layers"].values())
     plain = sum(len(each["plain"]) for each in made)

@@ -9,6 +9,7 @@ from lightning_dopt.lowrank import _private, recovery, report
 from lightning_dopt.lowrank.choice import Conversion, Request, ranks_of
 from lightning_dopt.lowrank.convert import apply
 from lightning_dopt.lowrank.matrices import Matrix, joined
+from lightning_dopt.lowrank.trained import first_trained
 
 _PROBES = 3
 """A stack was not merged if so many of its first layers were not. A single one may have been edited or still be zero."""
@@ -44,8 +45,8 @@ class Start:
             taken = {stack, *self._originals, *self._originals.values()}
             alike = [path for path, layout in layouts.items() if layout == layouts[stack] and path not in taken]
             # Looking at the weights takes a while, so it is done only if the answer matters.
-            is_trained = bool(was_merged or alike) and (self._look_trained(chosen) or self._look_trained([each]))
-            limit = _ANY_ERROR if was_merged and from_scratch and is_trained else recovery.EXACT
+            is_trained = from_scratch and bool(was_merged or alike) and first_trained(model, chosen) is not None
+            limit = _ANY_ERROR if was_merged and is_trained else recovery.EXACT
             found = self._recover(each, stack, limit)
             self.recovered |= found
             # The copy of a pretrained network may be a reference, as in distillation, and must keep what it knows.
@@ -53,9 +54,6 @@ class Start:
             for path in alike:
                 if may_add or path in self.chosen:
                     self._follow(each, path, len(found))
-
-    def _look_trained(self, conversions: list[Conversion]) -> bool:
-        return report.look_trained([Matrix.at(self._model, path) for path in ranks_of(conversions)])
 
     def _recover(self, conversion: Conversion, original: str, limit: float) -> dict[str, recovery.Recovered]:
         """Return the factors in the matrices of a stack. A copy tries the support of its ``original`` first."""
@@ -94,7 +92,7 @@ class Start:
         self.chosen[path] = own
         self._originals[path] = original["blocks"]
 
-    def convert(self, request: Request, chosen: list[Conversion], init: str) -> list[float]:
+    def convert(self, request: Request, chosen: list[Conversion], init: str | None) -> list[float]:
         """Make conversions as :func:`~lightning_dopt.lowrank.convert.apply` does, with the start that was found."""
         model = self._model
         dense_names = {path: set(model.get_submodule(path).state_dict()) for path in self._originals}

@@ -37,7 +37,7 @@ def state_8(state: State) -> State:
 
 def pickle_8(attributes: State) -> State:
     """A pickled callback lacks the options that were added since."""
-    options = {"init": "random", "factor_lr": 1.0, "calibration_batches": 16, "merge": None}
+    options = {"init": None, "factor_lr": 1.0, "calibration_batches": 16, "merge": None}
     return options | {"_has_default_method": False, "_writes": None, "_successors": None} | attributes
 
 

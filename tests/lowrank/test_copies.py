@@ -240,9 +240,8 @@ def pretrained():
     return net
 
 
-def test_a_model_that_was_trained_densely_starts_from_scratch():
-    with pytest.warns(UserWarning, match="discards them"):
-        start = at_the_start(Regressor(pretrained, adam))
+def test_a_model_that_was_trained_densely_starts_from_scratch_on_request():
+    start = at_the_start(Regressor(pretrained, adam), LowRank(3, "diagonal", init="random"))
     assert torch.equal(start.get_parameter(WEIGHT), at_the_start(Regressor(Net)).get_parameter(WEIGHT))
 
 

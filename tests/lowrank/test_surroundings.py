@@ -1,7 +1,6 @@
 """A converted model among other code: skipped blocks, checkpointing, shards, averages, optimizers, and ways to save it."""
 
 import copy
-import warnings
 from functools import partial
 from unittest import mock
 
@@ -95,18 +94,6 @@ def test_a_start_at_zero_stays_and_a_late_initialization_reaches_all(method):
         weight.data.fill_(torch.nan)
     model.apply(lambda layer: getattr(layer, "reset_parameters", list)())
     assert flat(model).isfinite().all()
-
-
-def test_only_weights_that_look_trained_get_a_warning():
-    trained = Net()
-    for weight in trained.blocks.parameters():
-        weight.data += 0.5
-    with pytest.warns(UserWarning, match="look pretrained.*method='lora'.*init='svd'"):
-        lowrank.convert(copy.deepcopy(trained), rank=3)
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        lowrank.convert(trained, "factored", rank=3, init="svd")
-        crnet()
 
 
 # ---------------------------------------------------------------------- CR-Net

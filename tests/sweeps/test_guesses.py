@@ -1,7 +1,7 @@
 """The guesses of the reference, against what is known about public optimizers and pretrained models."""
 
+import contextlib
 import copy
-import warnings
 
 import pytest
 import timm
@@ -71,10 +71,8 @@ class TestOnPretrainedModels:
     @pytest.mark.parametrize("pretrained", [True, False])
     def test_trained_weights(self, load, pretrained):
         model, _ = load(pretrained)
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
+        with pytest.raises(ValueError, match="seems to be trained") if pretrained else contextlib.nullcontext():
             lowrank.convert(model, "factored", rank=8)
-        assert any("look pretrained" in str(each.message) for each in caught) == pretrained
 
     def test_roles(self, load):
         model, _ = load(True)
