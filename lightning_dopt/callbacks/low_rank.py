@@ -27,6 +27,7 @@ from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
 from lightning_dopt.lowrank.lost_writes import LostWrites
 from lightning_dopt.lowrank.method import Method
 from lightning_dopt.lowrank.ranks import Rank
+from lightning_dopt.lowrank.recovery import UnfitWeightError
 from lightning_dopt.lowrank.registry import as_data
 from lightning_dopt.lowrank.start import Start
 from lightning_dopt.lowrank.successors import Successors
@@ -76,7 +77,9 @@ class LowRank(Callback):
             that sends parameters, since restarts change weights that are not sent, or with shards or stages;
             Grass likewise, and with corrections, late or lost ranks, or differential privacy;
             ``merge`` with layers that equal no matrix, or with shards;
-            when training starts, an optimizer with state for the dense weights.
+            when training starts, an optimizer with state for the dense weights, or trained weights without ``init``;
+            during the fit, a factor with a gradient and no optimizer, or a write into a computed ``weight``.
+            After the first step, the run is saved before that, as ``refused*.ckpt`` in ``default_root_dir``.
     """
 
     def __init__(
@@ -105,7 +108,10 @@ class LowRank(Callback):
                 f"LowRank(merge=True): a layer of {type(self.method).__name__} is no matrix; use method='diagonal'"
             )
         self._has_default_method = method is _DEFAULT_METHOD
-        self._first_step: low_rank_checks.FirstStep | None = None
+        self._first_step = 0
+        self._sees_gradients = False
+        self._without_optimizer: dict[str, torch.Tensor] = {}
+        self._refusal = ""
         self._writes: LostWrites | None = None
         self._successors: Successors | None = None
         _extend_lightning()
@@ -252,6 +258,7 @@ class LowRank(Callback):
 
     def _setup_optimizers(self, setup: Callable[[Trainer], None], trainer: Trainer) -> None:
         LostWrites.active = self._writes = LostWrites()
+        self._refusal = ""
         module = trainer.lightning_module
         with ExitStack() as stack:
             stack.enter_context(factor_rates.own_groups(report.factors_of(module), self.factor_lr))
@@ -263,6 +270,7 @@ class LowRank(Callback):
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Merge the factors. A process that waits for its workers does so itself, once it has their factors."""
         LostWrites.active = None
+        self._refuse_faults(trainer)
         if not _private.is_started_by_fork_or_spawn(trainer):
             self._merge(trainer, pl_module)
 
@@ -271,20 +279,33 @@ class LowRank(Callback):
         if stage != "fit" and _private.checkpoint_to_load(trainer) is not None:
             self._merge(trainer, pl_module)
         vars(trainer.strategy).pop("setup_optimizers", None)
-        low_rank_checks.warn_of_lost_writes(self._writes)
         LostWrites.active = self._writes = None
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
-        """Stop watching for writes."""
+        """Stop watching for writes. Save a run in which the user's code has failed to load dense weights."""
+        is_training = self._writes is not None and trainer.global_step > self._first_step
         LostWrites.active = self._writes = None
+        if isinstance(exception, UnfitWeightError) and is_training:
+            exception.args = (f"{exception}. The run is saved as {low_rank_files.save_before_refusal(trainer)}",)
 
-    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Warn of writes that had no effect."""
-        low_rank_checks.warn_of_lost_writes(self._writes)
+    def _refuse_faults(self, trainer: Trainer) -> None:
+        """End a run that would go wrong. It is saved first, unless it has taken only one step."""
+        if self._writes is not None and self._writes.any():
+            self._refusal = (
+                "LowRank: your code has written into the weight of a converted layer, which has no effect, since that weight is "
+                "computed from factors; leave the layer out with targets="
+            )
+        if reason := self._refusal:
+            if trainer.global_step > self._first_step + 1:
+                reason += f". The run is saved as {low_rank_files.save_before_refusal(trainer)}"
+            self._refusal = ""
+            raise RefusalError(reason)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Begin to check the first step."""
-        self._first_step = low_rank_checks.FirstStep(trainer.global_step)
+        """Look at the optimizers."""
+        self._first_step = trainer.global_step
+        self._sees_gradients = False
+        self._without_optimizer = low_rank_checks.without_optimizer(pl_module, trainer.optimizers)
         if self.factor_lr != 1.0:
             factor_rates.check_groups(report.factors_of(pl_module), trainer.optimizers)
 
@@ -292,8 +313,23 @@ class LowRank(Callback):
         """Give the factors their share of the learning rate, whatever a schedule has set."""
         LostWrites.active = self._writes
         factor_rates.follow(optimizer, self.factor_lr)
-        if self._first_step is not None:
-            self._first_step.note_gradients(pl_module)
+        self._sees_gradients = True
+        self._check_optimizers(trainer)
+
+    def _check_optimizers(self, trainer: Trainer) -> None:
+        def is_trained(factor: torch.Tensor) -> bool:
+            # A target network needs no optimizer, and gets no gradient. Some strategies train without any.
+            return factor.grad is not None if self._sees_gradients else factor.requires_grad
+
+        if not any(map(is_trained, self._without_optimizer.values())):
+            return
+        # An optimizer may have got further groups.
+        self._without_optimizer = low_rank_checks.without_optimizer(trainer.lightning_module, trainer.optimizers)
+        if missed := [name for name, factor in self._without_optimizer.items() if is_trained(factor)]:
+            self._refusal = (
+                f"LowRank: {len(missed)} factors are in no optimizer, such as {missed[0]}; include them where "
+                "configure_optimizers selects weights by their names or layers, or freeze their layers"
+            )
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Refuse optimizers with parameters that the conversion replaced."""
@@ -307,7 +343,7 @@ class LowRank(Callback):
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         """Let Grass measure the rows in a step after which it selects."""
-        if self._first_step is None:
+        if trainer.global_step > self._first_step:
             LostWrites.active = None  # later forward passes do what the first has done
         step, last = trainer.global_step, self._restarted
         if isinstance(self.method, lowrank.Grass) and not 0 < last <= step < last + self.method.every - 1:
@@ -317,12 +353,8 @@ class LowRank(Callback):
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        """Log ``beta``; restart ReLoRA; select the rows of Grass."""
+        """Log ``beta``; restart ReLoRA; select the rows of Grass; refuse what has gone wrong in the batch."""
         step = trainer.global_step
-        if self._first_step is not None and step > self._first_step.step:
-            self._first_step.check(pl_module, trainer.optimizers)
-            self._first_step = None
-            low_rank_checks.warn_of_lost_writes(self._writes)
         if self._measured_from not in (None, step):
             self._measured_from = None
             if lowrank.Grass.select(pl_module, trainer.optimizers, partial(trainer.strategy.reduce, reduce_op="sum")):
@@ -338,6 +370,9 @@ class LowRank(Callback):
             if betas and not low_rank_checks.has_flat_shards(trainer):
                 least, most = torch.cat(betas).aminmax()
                 _log(pl_module, {"lowrank/min_beta": least, "lowrank/max_beta": most})
+        if step > self._first_step and not self._sees_gradients:
+            self._check_optimizers(trainer)
+        self._refuse_faults(trainer)
 
     def state_dict(self) -> dict[str, Any]:
         """The options as plain data, with which ``load`` converts a module."""
@@ -415,6 +450,8 @@ class LowRank(Callback):
         if next(module.parameters(), None) is None:
             module.on_load_checkpoint(checkpoint)  # some modules create their layers there
         LowRank.restore(module, checkpoint)
+        if module.state_dict().keys().isdisjoint(checkpoint.get("state_dict", ())):
+            module.on_load_checkpoint(checkpoint)  # the other hook has renamed the weights, or stored them elsewhere
         module.load_state_dict(checkpoint["state_dict"])
         return module
 

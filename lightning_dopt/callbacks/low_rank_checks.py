@@ -14,11 +14,11 @@ from lightning_dopt.lowrank._private import set_factor_loader
 from lightning_dopt.lowrank.convert import conversions
 from lightning_dopt.lowrank.forms import FactorLoader
 from lightning_dopt.lowrank.in_checkpoints import can_merge
-from lightning_dopt.lowrank.lost_writes import LostWrites
 from lightning_dopt.lowrank.matrices import joined
 from lightning_dopt.lowrank.merged import OF_TORCH
 from lightning_dopt.lowrank.merging import low_rank_layers
-from lightning_dopt.lowrank.report import Layout, factors_of, layouts
+from lightning_dopt.lowrank.report import Layout, in_place_of_weights, layouts
+from lightning_dopt.strategies.base.whole import WholeModel
 
 _AVERAGES = {"WeightAveraging", "StochasticWeightAveraging"}
 
@@ -33,18 +33,14 @@ def has_shards(trainer: Any) -> bool:
     return isinstance(trainer.strategy, ModelParallelStrategy) or has_flat_shards(trainer)
 
 
+def is_split(trainer: Any) -> bool:
+    """Return whether the ranks of a Trainer have only parts of the model."""
+    return isinstance(trainer.strategy, WholeModel) or has_shards(trainer)
+
+
 def is_average(callback: Any) -> bool:
     """Return whether a callback is one of Lightning's moving averages."""
     return any(kind.__name__ in _AVERAGES for kind in type(callback).__mro__)
-
-
-def knows_factors(owner: Any, trainer: Any) -> bool:
-    """Return whether a callback or the module has copies of factors, or an optimizer that swaps its own into them."""
-    module = trainer.lightning_module
-    shapes = {each.shape for each in factors_of(module)}
-    own = set(map(id, module.parameters()))
-    copies = (each for each in _held_by(owner) if isinstance(each, Tensor) and id(each) not in own)
-    return any(hasattr(each, "eval") for each in trainer.optimizers) or any(each.shape in shapes for each in copies)
 
 
 def _held_by(owner: Any, depth: int = 3) -> Iterator[Any]:
@@ -85,44 +81,9 @@ def adapt_copies(trainer: Any, module: LightningModule, before: dict[str, Layout
         )
 
 
-def warn_of_lost_writes(writes: LostWrites | None) -> None:
-    """Warn if the user's code has changed a product of factors."""
-    if writes is not None and writes.any():
-        rank_zero_warn(
-            "LowRank: your code has written into the weight of a converted layer, which has no effect, since that weight is "
-            "computed from factors; leave the layer out with targets="
-        )
-
-
-class FirstStep:
-    """Finds the factors that the first step does not train.
-
-    Args:
-        step: The steps that are complete before it.
-    """
-
-    def __init__(self, step: int) -> None:
-        self.step = step
-        self._with_gradient: set[int] = set()
-
-    def note_gradients(self, module: nn.Module) -> None:
-        """Look at the gradients before an optimizer steps."""
-        self._with_gradient |= {id(weight) for weight in module.parameters() if weight.grad is not None}
-
-    def check(self, module: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-        """Warn of factors without an optimizer, and of those without a gradient."""
-        factors = {id(each) for each in factors_of(module) if each.requires_grad and each.numel() and not each.is_meta}
-        names = {id(weight): name for name, weight in module.named_parameters() if id(weight) in factors}
-        held = {id(weight) for each in optimizers for group in each.param_groups for weight in group["params"]}
-        if missed := [name for key, name in names.items() if key not in held]:
-            rank_zero_warn(
-                f"LowRank: {len(missed)} of {len(names)} factors are in no optimizer and stay untrained, such as {missed[0]}; "
-                "include them where configure_optimizers selects weights by their names or layers"
-            )
-        idle = [name for key, name in names.items() if key in held and key not in self._with_gradient]
-        # Some strategies train without any gradient.
-        if idle and self._with_gradient:
-            rank_zero_warn(
-                f"LowRank: {len(idle)} of {len(names)} factors had no gradient in the first step, such as {idle[0]}; unless the "
-                "model skips that layer only now and then, leave it out with targets="
-            )
+def without_optimizer(module: nn.Module, optimizers: Sequence[Optimizer]) -> dict[str, Tensor]:
+    """Return the factors that no optimizer has, by their names."""
+    held = {id(weight) for each in optimizers for group in each.param_groups for weight in group["params"]}
+    # A stage of a pipeline has only the shapes of the others.
+    factors = {name: each for name, each in in_place_of_weights(module).items() if each.numel() and not each.is_meta}
+    return {name: each for name, each in factors.items() if isinstance(each, nn.Parameter) and id(each) not in held}

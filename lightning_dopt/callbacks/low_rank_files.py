@@ -2,13 +2,13 @@
 
 Those are not called with ``save_weights_only``, a later one may replace the weights, and they load after the module.
 
-Strategies get a checkpoint with factors, from which they make the files of their ranks. If the model merges, the user's hooks
-and the main file get dense weights.
+The user's hooks and the strategies get a checkpoint with factors. If the model merges, the main file then gets dense weights.
 """
 
 from __future__ import annotations
 
 import copy
+import os
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
@@ -18,14 +18,16 @@ from typing import Any
 import torch
 from torch import nn
 
-from lightning_dopt._utils import user_code
 from lightning_dopt._utils.patch import patch, patched, wrap_once
-from lightning_dopt.callbacks.low_rank_checks import has_shards, is_average, knows_factors
+from lightning_dopt.callbacks.low_rank_checks import has_shards, is_split
+from lightning_dopt.checkpoints import replica_files, tensors
 from lightning_dopt.checkpoints.format import EXPORT_KEY, migrated
+from lightning_dopt.checkpoints.resume import ordinary
+from lightning_dopt.checkpoints.whole_files import WholeFiles
 from lightning_dopt.comm import plain
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private
-from lightning_dopt.lowrank import in_checkpoints, merged, notes
+from lightning_dopt.lowrank import after_hooks, in_checkpoints, merged, notes, report
 from lightning_dopt.lowrank.convert import Conversion, conversions
 from lightning_dopt.lowrank.forms import State
 from lightning_dopt.lowrank.matrices import joined
@@ -42,58 +44,64 @@ def adapt(trainer: Any, callback: Any) -> None:
         if not isinstance(strategy, ReplicaStrategy):  # which keeps the files of its ranks small
             patch(strategy, save_checkpoint=partial(_save, strategy, strategy.save_checkpoint))
     if getattr(trainer.save_checkpoint, "func", None) is not _save_merged:
-        patch(trainer, save_checkpoint=partial(_save_merged, trainer, trainer.save_checkpoint))
+        patch(trainer, save_checkpoint=partial(_save_merged, trainer, callback, trainer.save_checkpoint))
         _private.around_dump(trainer, partial(_dump, trainer, callback))
 
 
-def _save_merged(trainer: Any, save: Callable[..., None], *args: Any, **options: Any) -> None:
+def _save_merged(trainer: Any, callback: Any, save: Callable[..., None], *args: Any, **options: Any) -> None:
     with ExitStack() as stack:
         merged.show_factors(stack, trainer.lightning_module)
         save(*args, **options)
+    # During the training, the end of the batch raises it.
+    if callback._refusal and not _private.is_training(trainer.lightning_module):
+        reason, callback._refusal = callback._refusal, ""
+        raise RefusalError(reason)
 
 
 def _dump(trainer: Any, callback: Any, dump: Callable[..., State], *args: Any, **options: Any) -> State:
-    """Make a checkpoint, and let the user's hooks see it and the module with dense layers."""
-    module = trainer.lightning_module
-    hooked = [each for each in (*trainer.callbacks, module) if user_code.definition(each.on_save_checkpoint)]
-    owners = [each for each in (*trainer.callbacks, module) if each in hooked or is_average(each) or each is module]
-    kept: State = {}
+    """Make a checkpoint that has the factors of each network that the hooks have left in it."""
+    given: State = {}
 
-    def call_dense(owner: Any, hook: Callable[..., None], *arguments: Any) -> None:
-        checkpoint = arguments[-1]
-        is_possible = not kept and _can_merge(trainer.strategy, callback, checkpoint) and merged.is_whole(module)
-        # A moving average works on factors, and the layers stay dense for all later hooks.
-        if is_possible and not any(knows_factors(each, trainer) for each in owners[owners.index(owner) :]):
-            # The module of a pipeline lacks the weights of other stages.
-            of_stages = checkpoint["state_dict"] if isinstance(trainer.strategy, WholeModel) else {}
-            kept.update(merged.merge_checkpoint(module, checkpoint).pop(merged.KEY, {}))
-            merged.show_dense_layers(stack, module, of_stages)
-            state = checkpoint["state_dict"]
-            state.update({name: state.pop(name) for name in module.state_dict() if name in state})  # in dense order
-        hook(*arguments)
+    def note(state_dict: Callable[[], State]) -> State:
+        state = state_dict()
+        given.update(state)
+        return state
 
     with ExitStack() as stack:
-        for owner in hooked:
-            stack.callback(wrap_once(owner, "on_save_checkpoint", partial(call_dense, owner)))
+        stack.callback(wrap_once(trainer.strategy, "lightning_module_state_dict", note))
         checkpoint = dump(*args, **options)
-    if kept and kept["factors"].keys().isdisjoint(checkpoint.get("state_dict", ())):
-        checkpoint[merged.KEY] = kept
-    elif hooked and _can_merge(trainer.strategy, callback, checkpoint):
-        merged.merge_checkpoint(module, checkpoint)  # which adds the supports that a hook has dropped
-    if "state_dict" not in checkpoint or merged.is_edited(checkpoint):
-        kept[merged.BY_HOOK] = True
-    else:
-        merged.unmerge_checkpoint(checkpoint)
+    merges = _can_merge(trainer.strategy, callback, given)
+    if reason := after_hooks.complete(trainer.lightning_module, checkpoint, given, merges):
+        callback._refusal = reason
     return checkpoint
 
 
-def _can_merge(strategy: Any, callback: Any, checkpoint: State) -> bool:
+def save_before_refusal(trainer: Any) -> str:
+    """Save a run that must end, and return the path. Unless the model is split, other ranks need not take part."""
+    strategy = trainer.strategy
+    if is_split(trainer):
+        path = os.path.join(trainer.default_root_dir, "refused.ckpt")
+        trainer.save_checkpoint(path)
+        return path
+    if isinstance(strategy, ReplicaStrategy) and strategy.fitting:
+        checkpoint = strategy.own_checkpoint()
+        del checkpoint[replica_files.KEY]
+    else:
+        checkpoint = _private.dump_checkpoint(trainer)
+    path = os.path.join(trainer.default_root_dir, f"refused-rank{trainer.global_rank}.ckpt")
+    WholeFiles().save_checkpoint(tensors.separated(strategy.as_main_file(ordinary(checkpoint))), path)
+    return path
+
+
+def _can_merge(strategy: Any, callback: Any, state: Any) -> bool:
     module = strategy.lightning_module
-    if not callback._merges or "state_dict" not in checkpoint or has_shards(module.trainer):
+    if not callback._merges or not isinstance(state, dict) or has_shards(module.trainer):
         return False
-    has_all_stages = strategy.is_global_zero and len(checkpoint["state_dict"]) >= len(module.state_dict())
+    if isinstance(strategy, WholeModel):
+        # A rank of a pipeline may have saved only its own stages.
+        return bool(strategy.is_global_zero and report.in_place_of_weights(module).keys() <= state.keys())
     drops_weights = getattr(strategy, "save", None) == "updates" or hasattr(strategy, "deepspeed_engine")
-    return not drops_weights and (has_all_stages or not isinstance(strategy, WholeModel))
+    return not drops_weights
 
 
 def _save(strategy: Any, save: Callable[..., None], checkpoint: State, *args: Any, **options: Any) -> None:
@@ -109,15 +117,16 @@ def _as_main_file(strategy: Any, callback: Any, checkpoint: State) -> State:
         return checkpoint
     if saved and not in_checkpoints.callback_state(checkpoint):
         checkpoint[EXPORT_KEY] = {**checkpoint.get(EXPORT_KEY, {}), "low_rank": saved}
-    if merged.KEY not in checkpoint and _can_merge(strategy, callback, checkpoint):
+    if merged.KEY not in checkpoint and _can_merge(strategy, callback, checkpoint.get("state_dict")):
         merged.merge_checkpoint(module, checkpoint)
     if merged.KEY in checkpoint and "hyper_parameters" in checkpoint:
         checkpoint["hyper_parameters"] = merged.with_dense_networks(checkpoint["hyper_parameters"], module)
     # Loaders of split models compare the names in their own ways.
-    is_split = isinstance(strategy, WholeModel) or has_shards(module.trainer)
-    if merged.KEY not in checkpoint and "state_dict" in checkpoint and not is_split:
+    if merged.KEY not in checkpoint and "state_dict" in checkpoint and not is_split(module.trainer):
         state = checkpoint["state_dict"] = copy.copy(checkpoint["state_dict"])
-        for each in [each for each in saved if each["layers"]][:1]:
+        for each in [
+            each for each in saved if each["layers"] and any(name.startswith(each["blocks"]) for name in state)
+        ][:1]:
             state[joined(each["blocks"], notes.ADVICE)] = torch.zeros(0, dtype=torch.uint8)
     return checkpoint
 
@@ -147,7 +156,7 @@ def _load(strategy: Any, load: Callable[..., State], *args: Any, **options: Any)
 
 
 def unmerge_after_hooks(strategy: Any, checkpoint: Any) -> None:
-    """If a hook has edited the dense weights of a checkpoint, put in its factors only after ``on_load_checkpoint``."""
+    """If a hook has written the dense weights of a checkpoint, put in its factors only after ``on_load_checkpoint``."""
 
     def load_factors(load: Callable[..., None], loaded: State, **options: Any) -> None:
         loaded[merged.KEY] = {"factors": kept["factors"], "products": kept["products"]}

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from lightning_dopt._utils.patch import ignore, patched
 from lightning_dopt._utils.probe import probing
 from lightning_dopt._utils.tensors import map_tensors
-from lightning_dopt.callbacks.low_rank_checks import has_shards
+from lightning_dopt.callbacks.low_rank_checks import is_split
 from lightning_dopt.checkpoints import _private_loops as loops
 from lightning_dopt.checkpoints.rng import RandomStream, same_random_numbers
 from lightning_dopt.comm import outside, plain
@@ -27,7 +27,6 @@ from lightning_dopt.lowrank import batches, calibration, merged, notes, report
 from lightning_dopt.lowrank.choice import Conversion, ranks_of
 from lightning_dopt.lowrank.matrices import Matrix
 from lightning_dopt.strategies.base.start import share_start
-from lightning_dopt.strategies.base.whole import WholeModel
 
 _STATE_BYTES = 1 << 24
 """Larger tensors among the plain attributes of a module are taken for constants."""
@@ -94,9 +93,8 @@ def _on_device(trainer: Trainer, weight: Tensor) -> Iterator[torch.device]:
     """Move the module to its device for the block, unless the strategy is there to split it. Lightning does so only later."""
     module = trainer.lightning_module
     home = weight.device
-    is_split = isinstance(trainer.strategy, WholeModel) or has_shards(trainer)
     is_in_one_place = all(each.device == home for each in module.parameters())
-    device = trainer.strategy.root_device if is_in_one_place and not is_split else home
+    device = trainer.strategy.root_device if is_in_one_place and not is_split(trainer) else home
     with ExitStack() as stack:
         # Within configure_model, Lightning has made the device and the type of the model the defaults.
         stack.enter_context(torch.device("cpu"))

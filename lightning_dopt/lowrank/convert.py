@@ -214,8 +214,7 @@ def _join_blocks(model: nn.Module, method: Method, conversion: Conversion) -> No
         open_passes_in(model, conversion["blocks"])
     setattr(stack, RECORD, conversion)
     notes.accept_advice(stack)
-    if method.equals_matrix:
-        _private.before_loading(stack, recovery.load_merged)
+    _private.before_loading(stack, recovery.load_merged)
     if conversion.get("frozen"):
         stack.requires_grad_(False)
 

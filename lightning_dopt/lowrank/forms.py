@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from lightning_dopt.compress._precision import full_precision
 from lightning_dopt.errors import RefusalError
@@ -13,6 +13,14 @@ from lightning_dopt.lowrank import _private, report
 from lightning_dopt.lowrank.merging import make_dense
 
 State = dict[str, Any]
+
+
+def is_copy(value: Any, original: Tensor) -> bool:
+    """Return whether an entry of a state dict has the values of a tensor, perhaps in another type."""
+    if value is original:
+        return True
+    is_comparable = isinstance(value, Tensor) and value.shape == original.shape and not original.is_meta
+    return is_comparable and torch.equal(value, original.to(value))
 
 
 def dense_twin(layer: nn.Module, state: State, prefix: str = "") -> nn.Module:

@@ -11,18 +11,16 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from lightning_dopt._utils import user_code
 from lightning_dopt.checkpoints.format import FORMAT, migrated
 from lightning_dopt.engine.equal import digests
-from lightning_dopt.lowrank import _private, forms, in_checkpoints, notes
+from lightning_dopt.lowrank import _private, forms, in_checkpoints, notes, report
 from lightning_dopt.lowrank.convert import conversions, convert_as
 from lightning_dopt.lowrank.merging import low_rank_layers, make_dense
-from lightning_dopt.lowrank.method import replace_layer
 
 KEY = "lightning_dopt.low_rank_factors"
 """The entry with the factors in the checkpoint of a merged model."""
 BY_HOOK = "edited_by_hook"
-"""Marks that entry if a hook has changed the dense weights. A fit resumes from the factors, and all else takes those weights."""
+"""Marks that entry if a hook has written the dense weights. A fit resumes from the factors, and all else takes those weights."""
 _ATTRIBUTE = "_low_rank_factors"
 OF_TORCH = frozenset(vars(nn.Module()))
 
@@ -113,29 +111,15 @@ def _restore(part: nn.Module, kind: type, attributes: dict[str, Any]) -> None:
     vars(part).update(attributes)
 
 
-def show_dense_layers(stack: ExitStack, model: nn.Module, state: dict[str, Any]) -> None:
-    """Let dense twins stand in for the low-rank layers of a model, until the stack is closed. They prefer a state's tensors."""
-    for path, layer in low_rank_layers(model).items():
-        replace_layer(model, path, forms.dense_twin(layer, state, f"{path}."))
-        stack.callback(replace_layer, model, path, layer)
-
-
 def merge_checkpoint(model: nn.Module, checkpoint: dict[str, Any]) -> dict[str, Any]:
     """Give the checkpoint of a converted model dense weights, with the factors beside them, and return it."""
     state = checkpoint["state_dict"] = copy.copy(checkpoint["state_dict"])
-    names = {value.data_ptr(): name for name, value in state.items() if type(value) is Tensor and not value.is_sparse}
     factors: dict[str, Tensor] = {}
     products: dict[str, Tensor] = {}
     for path, layer in low_rank_layers(model).items():
-        prefix = f"{path}."
-        first, weight = next(layer.named_parameters())
-        if prefix + first not in state and type(weight) is nn.Parameter:  # a hook has renamed or dropped it
-            prefix = names.get(weight.data_ptr(), prefix).removesuffix(first)
-        own_factors, own_products = forms.multiply(layer, state, prefix)
+        own_factors, own_products = forms.multiply(layer, state, _prefix_in(state, path, layer))
         factors |= own_factors
         products |= own_products
-        if not own_products and f"{path}.weight" not in state:
-            user_code.warn(f"LowRank: a hook has dropped or renamed factors, so the checkpoint has no dense {path}")
     if products:
         checkpoint[KEY] = {
             "format": FORMAT,
@@ -145,6 +129,16 @@ def merge_checkpoint(model: nn.Module, checkpoint: dict[str, Any]) -> dict[str, 
             "types": [str(each.dtype) for each in factors.values()],
         }
     return checkpoint
+
+
+def _prefix_in(state: dict[str, Any], path: str, layer: nn.Module) -> str:
+    """Return the prefix of a layer's entries in a state dict. If a hook has renamed them, their values tell."""
+    first, factor = next(iter(report.in_place_of_weights(layer).items()))
+    if f"{path}.{first}" not in state:
+        for name, value in state.items():
+            if name.endswith(f".{first}") and forms.is_copy(value, factor):
+                return name.removesuffix(first)
+    return f"{path}."
 
 
 def with_dense_networks(value: Any, model: nn.Module) -> Any:
@@ -163,9 +157,11 @@ def is_edited(checkpoint: dict[str, Any]) -> bool:
     if KEY not in checkpoint:
         return False
     kept = migrated("low-rank factors", checkpoint[KEY])
+    if BY_HOOK in kept:
+        return True
     # A plugin may have cast all tensors alike.
     if kept["types"] != [str(each.dtype) for each in kept["factors"].values()]:
-        return BY_HOOK in kept
+        return False
     products = map(checkpoint["state_dict"].get, kept["products"])
     plain = [each for each in products if isinstance(each, Tensor) and each.is_floating_point() and not each.is_sparse]
     return bool(digests(plain) != kept["digests"])

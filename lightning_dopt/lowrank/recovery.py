@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from lightning_dopt._utils import user_code
 from lightning_dopt._utils.products import matmul
 from lightning_dopt._utils.tensors import wide
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank import forms
 from lightning_dopt.lowrank.cola_sltrain import SLTrain
 from lightning_dopt.lowrank.diagonal import Diagonal
@@ -42,6 +43,10 @@ _FRESH_KURTOSIS = 3.2
 """Normal elements have 3, and uniform ones 1.8. A support that has more than a few percent of a matrix's energy gives more."""
 _FRESH_OVERLAP = 1.02
 """The overlap of rows, against that of independent ones. Each rank that saves weights gives more than 1; the rest is for chance."""
+
+
+class UnfitWeightError(RefusalError):
+    """A converted layer cannot load a dense matrix."""
 
 
 class Recovered(NamedTuple):
@@ -169,18 +174,30 @@ def assign(layer: Any, found: Recovered) -> None:
 
 
 def load_merged(stack: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
-    """Before a converted stack loads a state dict, replace the merged matrices in that by factors."""
+    """Before a converted stack loads a state dict, replace the merged matrices in that by factors.
+
+    Raises:
+        ValueError: no factors give one of them. Under ``strict=False`` it would be skipped.
+    """
     conversion = vars(stack).get(RECORD, {"layers": {}})
     for name in filter(conversion["layers"].get, conversion["layers"]):
+        key = prefix + name if prefix + name in state else f"{prefix}{name}.weight"
+        refusal = f"LowRank: {key} cannot be loaded, since no factors give it; load it before the conversion"
+        method = from_data(conversion["method"])
+        if not method.equals_matrix:
+            if key in state:
+                raise UnfitWeightError(refusal)
+            continue
         matrix = Matrix.at(stack, name)
         layer = matrix.factors
         forms.mend_positions(layer, state, f"{prefix}{name}.")
-        key = prefix + name if prefix + name in state else f"{prefix}{name}.weight"
-        # A layer is dense while the hooks of a checkpoint run.
-        if key not in state or isinstance(matrix.weight, nn.Parameter) or state[key].shape != matrix.weight.shape:
+        # The user may have merged a part of the stack.
+        if key not in state or isinstance(matrix.weight, nn.Parameter):
             continue
+        if state[key].shape != matrix.weight.shape:
+            raise UnfitWeightError(refusal)
         weight = matrix.as_rows(state[key])
-        if from_data(conversion["method"]).keeps_weights:
+        if method.keeps_weights:
             _load_as_frozen(layer, state, f"{prefix}{name}.", weight)
         elif found := recover(weight, conversion, name, getattr(layer, "support", None)):
             assign(layer, found)
@@ -188,7 +205,7 @@ def load_merged(stack: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -
             own = layer.state_dict(prefix=f"{prefix}{name}." if layer is matrix.layer else f"{key}_factors.")
             state.update({each: value for each, value in own.items() if not each.endswith(".bias")})
         else:
-            user_code.warn(f"LowRank: {key} is not loaded, since no factors give it; load it before the conversion")
+            raise UnfitWeightError(refusal)
 
 
 def _load_as_frozen(layer: nn.Module, state: dict[str, Any], prefix: str, weight: Tensor) -> None:

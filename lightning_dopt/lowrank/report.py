@@ -47,6 +47,18 @@ def factors_of(model: nn.Module) -> Iterator[nn.Parameter]:
         yield from (*layer.lora_A.parameters(), *layer.lora_B.parameters())
 
 
+def in_place_of_weights(model: nn.Module) -> dict[str, Tensor]:
+    """Return the factors of a converted model and what belongs to them, such as a support, by their names."""
+    found = set(map(id, factors_of(model)))
+    for layer in model.modules():
+        if isinstance(layer, Factors):
+            found |= {id(each) for each in (*layer.parameters(), *layer.buffers()) if each is not layer.bias}
+        elif isinstance(layer, GrassLinear):
+            found.add(id(layer.rows))
+    named = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
+    return {name: tensor for name, tensor in named if id(tensor) in found}
+
+
 def count(weights: Iterable[nn.Parameter]) -> int:
     """Return the elements of some weights."""
     return sum(weight.numel() for weight in weights if not nn.parameter.is_lazy(weight))

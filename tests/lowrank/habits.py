@@ -40,7 +40,7 @@ def fit(habit, module, *callbacks, path=None):
     given = [LowRank(3, habit.method, merge=True), *callbacks]
     made = trainer(named(habit.strategy), ranks, callbacks=given, max_steps=STEPS)
     with warnings.catch_warnings():
-        warnings.filterwarnings("error", "LowRank: .*(has no dense|is not loaded|has changed)")
+        warnings.filterwarnings("error", "LowRank: .*has changed")
         made.fit(module, regression(8 * ranks), ckpt_path=path)
     return made
 
@@ -165,7 +165,10 @@ class Hooked(Regressor):
     def __init__(self, habit, seed=1):
         super().__init__(NETS[habit.net], adam, seed=seed)
         self.habit = habit
-        self.names = list(self.state_dict())
+        self.names = list(self.converted().state_dict())
+
+    def converted(self):
+        return lowrank.convert(Regressor(NETS[self.habit.net]), self.habit.method, rank=3)
 
     def edit(self, checkpoint):
         if self.habit.strategy == "pipeline" and self.global_rank:
@@ -176,7 +179,7 @@ class Hooked(Regressor):
         if self.habit.hook not in ("half", "pruned") and self.habit.strategy != "pipeline":
             checkpoint["outputs"] = outputs(self.net)
         else:
-            edited = Regressor(NETS[self.habit.net])
+            edited = self.converted()
             edited.load_state_dict(load(checkpoint["state_dict"], self))
             checkpoint["outputs"] = outputs(edited.net)
 
@@ -198,10 +201,14 @@ class InHook:
     when: str = "in the fit"
     strategy: str = "auto"
 
+    @property
+    def resumes_edits(self):
+        return self.reader == "resume" and self.hook in ("half", "pruned")
+
     def is_possible(self):
         is_resumable = self.reader != "resume" or self.when == "in the fit"
-        # The file of a replica has the mean of all replicas for each weight that a hook has cast.
-        keeps_replicas = self.strategy in ("auto", "ddp") or (self.hook, self.reader) != ("half", "resume")
+        # The file of a replica has the mean of all replicas for each weight that a hook has changed.
+        keeps_replicas = self.strategy in ("auto", "ddp") or not self.resumes_edits
         return is_resumable and keeps_replicas and (self.strategy == "auto" or self.method != "grass")
 
     def check(self):
@@ -222,16 +229,24 @@ class InHook:
         right = torch.load("saved.ckpt")["outputs"]
 
         again = Hooked(self, seed=6)
-        if self.reader == "load_from_checkpoint":
+        if (self.reader, self.hook) == ("load_from_checkpoint", "table"):
+            LowRank.load(again, "saved.ckpt")  # such names cannot be merged
+        elif self.reader == "load_from_checkpoint":
             again = Hooked.load_from_checkpoint("saved.ckpt", habit=self)
         elif self.reader == "validate":
             checker = trainer("auto", 1, callbacks=[LowRank(3, self.method, merge=True)])
             checker.validate(again, regression(), ckpt_path="saved.ckpt", verbose=False)
         else:
-            fit(self, again, *hooks, path="saved.ckpt")
+            starts = []
+            start = LambdaCallback(on_train_start=lambda *_: self.resumes_edits and starts.append(outputs(again.net)))
+            fit(self, again, *hooks, start, path="saved.ckpt")
+            if self.resumes_edits:
+                assert_close(starts[0], right, rtol=0, atol=1e-5)
+            if self.hook == "pruned":
+                return
             right = outputs(module.net)
-        # A resumed run has the factors as they were, and its other weights as the hook has left them.
-        limit = 5e-3 if (self.hook, self.reader) == ("half", "resume") else 1e-5
+        # The dense weights of a file are rounded once more, and a resumed run continues from rounded weights.
+        limit = 5e-3 if self.hook == "half" and self.reader != "validate" else 1e-5
         assert_close(outputs(again.net), right, rtol=0, atol=limit)
 
 

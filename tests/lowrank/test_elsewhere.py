@@ -90,7 +90,7 @@ def with_a_hook(machine):
     return module.net(X).detach()
 
 
-def test_the_hook_of_a_hosted_machine_sees_dense_names(tmp_path):
+def test_the_hook_of_a_hosted_machine_may_drop_the_support(tmp_path):
     first, second = (outcome.result for outcome in hosted(with_a_hook, tmp_path))
     assert_close(first, second)
     export_checkpoint(tmp_path / "objects", tmp_path / "out")

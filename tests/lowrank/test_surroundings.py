@@ -222,21 +222,13 @@ def test_a_run_without_factor_lr_resumes_as_it_began(tmp_path):
 
 
 @slow
-def test_the_line_and_the_check_of_the_first_step():
-    module = Regressor(Net, lambda weights: adam([weight for weight in weights if len(weight) != 3]))
-    module.net.forward = partial(module.net.forward, skipped=(3,))
-    with (
-        mock.patch("lightning_dopt.callbacks.low_rank.rank_zero_info") as info,
-        pytest.warns(UserWarning, match=".") as said,
-    ):
-        fit(module, LowRank(3))
+def test_the_line_of_a_conversion():
+    with mock.patch("lightning_dopt.callbacks.low_rank.rank_zero_info") as info:
+        fit(Regressor(Net), LowRank(3))
     info.assert_called_once_with(
         "LowRank: 3,329 weights are now 1,751; 6 CRNet layers start from scratch; the largest part left dense is "
         "net.blocks.*.mlp.* (768); method='diagonal' learned better than this default in our runs"
     )
-    text = " ".join(str(each.message) for each in said)
-    assert "6 of 12 factors are in no optimizer" in text
-    assert "2 of 12 factors had no gradient" in text
 
 
 @slow

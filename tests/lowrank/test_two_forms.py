@@ -46,6 +46,10 @@ def test_a_drawn_habit(seed):
         InMemory("diagonal", "mixed", "network", "copy", "target network"),
         InMemory("diagonal", "plain", "module", "mean", "in the fit"),
         InHook("diagonal", "mixed", "module", "trained only", "load_from_checkpoint"),
+        InHook("diagonal", "mixed", "module", "by name", "load_from_checkpoint"),
+        InHook("diagonal", "plain", "module", "by name", "resume", strategy="slow_link"),
+        InHook("diagonal", "plain", "module", "table", "load_from_checkpoint"),
+        InHook("diagonal", "plain", "module", "trained only", "load_from_checkpoint", strategy="pipeline"),
         InHook("diagonal", "plain", "module", "trained only", "resume", strategy="gossip"),
         InHook("diagonal", "plain", "callback", "table", "resume", strategy="slow_link"),
         InHook("diagonal", "plain", "module", "table", "resume", strategy="pipeline"),
@@ -97,13 +101,125 @@ def test_a_moving_average_of_factors_replaces_the_weights(in_module):
     assert_close(outputs(Regressor.load_from_checkpoint("saved.ckpt", net=Net).net), owner.right)
 
 
-def test_a_layer_that_cannot_be_merged_is_named():
-    class Filtering(ShadowModule):
-        def on_save_checkpoint(self, checkpoint):
-            del checkpoint["state_dict"]["net.blocks.1.mlp.0.a"]
+class Average(Callback):
+    """Has no hook of checkpoints itself."""
 
-    with pytest.raises(UserWarning, match=r"no dense net\.blocks\.1\.mlp\.0$"):
-        fit(PLAIN, Filtering(Net, adam), save_at_end())
+    on_train_batch_end = Shadow.on_train_batch_end
+
+
+class Editing(Regressor):
+    def __init__(self, edit, net=Net):
+        super().__init__(net, adam)
+        self.edit = edit
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["state_dict"] = self.edit(checkpoint["state_dict"], self)
+
+
+def dense_outputs(net=Net):
+    return outputs(Regressor.load_from_checkpoint("saved.ckpt", net=net).net)
+
+
+def test_a_hook_sees_the_model_that_the_optimizer_trains():
+    average = Average()
+
+    def averaged(state, module):
+        (group,) = module.trainer.optimizers[0].param_groups
+        assert list(map(id, group["params"])) == list(map(id, module.parameters()))
+        return state | {name: weight for name, weight in average.shadow.items() if name in state}
+
+    made = fit(PLAIN, Editing(averaged), average, save_at_end())
+    assert_close(dense_outputs(), average.right)
+    made.save_checkpoint("saved.ckpt")
+    assert_close(dense_outputs(), average.right)
+
+
+def without_biases():
+    blocks = (nn.Sequential(nn.Linear(16, 16, bias=False), nn.Tanh()) for _ in range(3))
+    return nn.Sequential(nn.Linear(4, 16), nn.Sequential(*blocks), nn.Linear(16, 1))
+
+
+def by_name(state, _=None):
+    return {name: value for name, value in state.items() if name.endswith(("weight", "bias"))}
+
+
+@pytest.mark.parametrize(
+    "edit", [by_name, lambda state, _: {name: value for name, value in state.items() if not name.endswith("1.0.a")}]
+)
+def test_a_filter_cannot_drop_the_factors_of_a_network_that_it_keeps(edit):
+    module = Editing(edit, without_biases)
+    fit(PLAIN, module, save_at_end())
+    assert_close(dense_outputs(without_biases), outputs(module.net))
+
+
+def test_a_filter_keeps_the_factors_without_a_merge():
+    module = Editing(by_name)
+    trainer("auto", 1, max_steps=4, callbacks=[LowRank(3), save_at_end()]).fit(module, regression(8))
+    assert_close(outputs(LowRank.load(Regressor(Net), "saved.ckpt").net), outputs(module.net))
+
+
+def test_a_network_that_a_hook_drops_stays_out():
+    module = Editing(lambda state, _: {name: value for name, value in state.items() if name.startswith("net.")})
+    module.other = Net()
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "LowRank")
+        fit(PLAIN, module, save_at_end())
+    assert_close(dense_outputs(), outputs(module.net))
+
+
+def test_renamed_copies_are_merged():
+    module = Editing(lambda state, _: {f"model{name[3:]}": value.double() for name, value in state.items()})
+    fit(PLAIN, module, save_at_end())
+    right = {f"model.{name}": value.double() for name, value in module.net.state_dict().items()}
+    assert_close(torch.load("saved.ckpt")["state_dict"], right)
+
+
+@pytest.mark.parametrize("during_fit", [True, False])
+def test_a_mixture_of_two_models_is_refused_after_a_save(during_fit):
+    module = Editing(lambda state, _: {name: 0.5 * value for name, value in by_name(state).items()})
+    with pytest.raises(ValueError, match="changes some weights and drops factors"):
+        fit(PLAIN, module, *[save_at_end()] * during_fit).save_checkpoint("saved.ckpt")
+    assert_close(dense_outputs(), outputs(module.net))
+
+
+@pytest.mark.parametrize("keeps_factors", [False, True])
+def test_dense_weights_that_a_hook_writes_are_saved_and_the_fit_resumes_from_the_factors(keeps_factors):
+    other = Regressor(Net, seed=7)
+    written = {name: value for name, value in other.state_dict().items() if name.endswith(("0.weight", "2.weight"))}
+
+    def edit(state, _):
+        return (state if keeps_factors else by_name(state)) | written
+
+    module, again = Editing(edit), Editing(edit)
+    fit(PLAIN, module, at_step(2, lambda made, _: made.save_checkpoint("saved.ckpt")))
+    loaded = Regressor.load_from_checkpoint("saved.ckpt", net=Net).state_dict()
+    assert_close({name: loaded[name] for name in written}, written)
+    fit(PLAIN, again, path="saved.ckpt")
+    assert torch.equal(flat(again), flat(module))
+
+
+class Apart(Regressor):
+    def on_save_checkpoint(self, checkpoint):
+        torch.save(checkpoint.pop("state_dict"), "network.pt")
+
+    def on_load_checkpoint(self, checkpoint):
+        checkpoint["state_dict"] = torch.load("network.pt")
+
+
+def test_a_checkpoint_without_a_state_dict_loads_and_resumes():
+    module, validated, resumed = (Apart(Net, adam, seed=seed) for seed in (1, 2, 3))
+    right = []
+    fit(
+        PLAIN,
+        module,
+        at_step(2, lambda made, _: (made.save_checkpoint("saved.ckpt"), right.append(outputs(module.net)))),
+    )
+    checker = trainer("auto", 1, callbacks=[LowRank(3, "diagonal")])
+    checker.validate(validated, regression(), ckpt_path="saved.ckpt", verbose=False)
+    assert_close(outputs(validated.net), right[0])
+    assert_close(outputs(LowRank.load(Apart(Net), "saved.ckpt").net), right[0])
+    fit(PLAIN, resumed, path="saved.ckpt")
+    assert torch.equal(flat(resumed), flat(module))
 
 
 def test_a_hook_keeps_what_it_changes_and_copies_a_dense_network():
@@ -153,10 +269,12 @@ def test_a_module_that_restores_itself_resumes_from_renamed_weights():
 # ---------------------------------------------------------------------- what cannot load says why
 
 
-def test_a_dense_matrix_without_factors_is_named():
-    model = lowrank.convert(Net(), "diagonal", rank=3)
-    with pytest.warns(UserWarning, match=r"blocks\.0\.mlp\.0\.weight is not loaded"):
-        model.load_state_dict(Net().state_dict(), strict=False)
+@pytest.mark.parametrize("hidden", [24, 20])
+@pytest.mark.parametrize("method", ["diagonal", "crnet", "cola"])
+def test_a_dense_matrix_without_factors_is_refused(method, hidden):
+    model = lowrank.convert(Net(), method, rank=3)
+    with pytest.raises(ValueError, match=r"mlp\.0\.weight cannot be loaded"):
+        model.load_state_dict(Net((hidden,) * 4).state_dict(), strict=False)
 
 
 def test_a_rounded_support_of_another_model_is_refused():
