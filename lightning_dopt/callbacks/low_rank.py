@@ -109,7 +109,6 @@ class LowRank(Callback):
             )
         self._has_default_method = method is _DEFAULT_METHOD
         self._first_step = 0
-        self._sees_gradients = False
         self._without_optimizer: dict[str, torch.Tensor] = {}
         self._refusal = ""
         self._writes: LostWrites | None = None
@@ -304,7 +303,6 @@ class LowRank(Callback):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Look at the optimizers."""
         self._first_step = trainer.global_step
-        self._sees_gradients = False
         self._without_optimizer = low_rank_checks.without_optimizer(pl_module, trainer.optimizers)
         if self.factor_lr != 1.0:
             factor_rates.check_groups(report.factors_of(pl_module), trainer.optimizers)
@@ -313,13 +311,15 @@ class LowRank(Callback):
         """Give the factors their share of the learning rate, whatever a schedule has set."""
         LostWrites.active = self._writes
         factor_rates.follow(optimizer, self.factor_lr)
-        self._sees_gradients = True
-        self._check_optimizers(trainer)
+        if self._without_optimizer:
+            self._check_optimizers(trainer)
 
     def _check_optimizers(self, trainer: Trainer) -> None:
+        has_gradients = low_rank_checks.has_gradients(trainer)
+
         def is_trained(factor: torch.Tensor) -> bool:
-            # A target network needs no optimizer, and gets no gradient. Some strategies train without any.
-            return factor.grad is not None if self._sees_gradients else factor.requires_grad
+            # A target network needs no optimizer, and gets no gradient.
+            return factor.grad is not None if has_gradients else factor.requires_grad
 
         if not any(map(is_trained, self._without_optimizer.values())):
             return
@@ -370,8 +370,6 @@ class LowRank(Callback):
             if betas and not low_rank_checks.has_flat_shards(trainer):
                 least, most = torch.cat(betas).aminmax()
                 _log(pl_module, {"lowrank/min_beta": least, "lowrank/max_beta": most})
-        if step > self._first_step and not self._sees_gradients:
-            self._check_optimizers(trainer)
         self._refuse_faults(trainer)
 
     def state_dict(self) -> dict[str, Any]:

@@ -33,6 +33,11 @@ def has_shards(trainer: Any) -> bool:
     return isinstance(trainer.strategy, ModelParallelStrategy) or has_flat_shards(trainer)
 
 
+def has_gradients(trainer: Any) -> bool:
+    """Return whether the strategy of a Trainer runs backward passes."""
+    return all(kind.__name__ != "ZerothOrderStrategy" for kind in type(trainer.strategy).__mro__)
+
+
 def is_split(trainer: Any) -> bool:
     """Return whether the ranks of a Trainer have only parts of the model."""
     return isinstance(trainer.strategy, WholeModel) or has_shards(trainer)

@@ -175,12 +175,13 @@ class Hooked(Regressor):
             return  # only the first rank has the weights of all stages
         assert list(checkpoint["state_dict"]) == list(self.state_dict()) == self.names
         save, load = HOOKS[self.habit.hook]
-        checkpoint["state_dict"] = save(checkpoint["state_dict"], self)
+        given = checkpoint["state_dict"]
+        checkpoint["state_dict"] = save(given, self)
         if self.habit.hook not in ("half", "pruned") and self.habit.strategy != "pipeline":
             checkpoint["outputs"] = outputs(self.net)
         else:
             edited = self.converted()
-            edited.load_state_dict(load(checkpoint["state_dict"], self))
+            edited.load_state_dict(given | load(checkpoint["state_dict"], self))
             checkpoint["outputs"] = outputs(edited.net)
 
     def on_save_checkpoint(self, checkpoint):

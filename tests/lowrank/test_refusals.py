@@ -2,6 +2,7 @@
 
 import copy
 import warnings
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -72,7 +73,7 @@ def test_a_write_is_refused_and_a_read_is_not(method, layer, hook):
 
 def write(_, module):
     for block in module.net.blocks:
-        if not block.mlp[0].a.is_meta:
+        with suppress(ValueError):  # a pipeline has some blocks on other ranks
             block.mlp[0].weight.data.zero_()
 
 
@@ -126,11 +127,13 @@ def test_factors_without_an_optimizer_are_refused_at_the_first_step(endings):
 
 
 @pytest.mark.slow
-def test_they_are_also_refused_without_gradients():
+@pytest.mark.parametrize("strategy", ["slow_link", "pipeline", "zeroth order"])
+def test_they_are_refused_on_ranks(strategy):
     def job(rank):
-        fit(Selecting(bool), strategy=dopt.ZerothOrderStrategy())
+        make = dopt.ZerothOrderStrategy if strategy == "zeroth order" else lambda: strategy
+        fit(Selecting(bool), strategy=make())
         with pytest.raises(ValueError, match="factors are in no optimizer"):
-            fit(Selecting(lambda name: name.endswith(("weight", "bias"))), strategy=dopt.ZerothOrderStrategy())
+            fit(Selecting(lambda name: name.endswith(("weight", "bias"))), strategy=make())
 
     on_ranks(job)
 
