@@ -110,7 +110,7 @@ def test_refusals_when_training_starts() -> None:
         with pytest.raises(
             ValueError, match=r"^LowRank: SGD holds parameters that were replaced; create it in configure"
         ):
-            fit(stale, LowRank(rank=6, blocks="blocks"), steps=1)
+            fit(stale, LowRank(rank=6, blocks="blocks", init="random"), steps=1)
         with pytest.raises(
             ValueError, match=r"^LowRank\(method=ReLoRA\(...\)\): needs a plan that sends only gradients"
         ):

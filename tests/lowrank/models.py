@@ -105,6 +105,8 @@ def narrow_data(directions=slice(4), batches=8):
 
 def named(strategy):
     """The strategy of a name, for a ``Regressor``."""
+    if strategy == "diloco":
+        return dopt.DiLoCoStrategy(sync_every=3)
     return dopt.PipelineStrategy(network="net", num_microbatches=2) if strategy == "pipeline" else strategy
 
 

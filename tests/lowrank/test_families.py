@@ -11,8 +11,9 @@ from torch.utils.data import DataLoader
 from benchmarks import tables
 from lightning_dopt import lowrank
 from lightning_dopt.callbacks import LowRank
-from lightning_dopt.lowrank.choice import Request, choose
+from lightning_dopt.lowrank.choice import Request
 from lightning_dopt.lowrank.convert import apply
+from lightning_dopt.migrations.low_rank import before_0_6
 from tests.lowrank.families import FAMILIES, RANK, converted_share, outputs, table
 from tests.lowrank.models import Task, dense, loss
 from tests.support.trainer_tools import trainer
@@ -66,7 +67,7 @@ def test_an_svd_of_full_rank_is_the_dense_model_and_merges_into_it(name):
     # Such factors are larger than their matrices, so `convert` would leave those dense.
     request = Request(lowrank.Factored(), rank=1.0)
     model = copy.deepcopy(right)
-    assert apply(model, request, choose(model, request, spares=False), "svd")
+    assert apply(model, request, before_0_6(model, request), "svd")
     if name != "wav2vec2":  # torch cannot pickle its weight norm
         model = pickle.loads(pickle.dumps(model))
     torch.testing.assert_close(outputs(model, name), outputs(right, name), rtol=1e-3, atol=1e-4)

@@ -17,10 +17,11 @@ from torch.nn.functional import cross_entropy, linear
 from torch.utils.checkpoint import checkpoint
 
 from lightning_dopt.lowrank import CRNet, Factored, convert, predicted_error
-from lightning_dopt.lowrank.choice import Request, choose
+from lightning_dopt.lowrank.choice import Request
 from lightning_dopt.lowrank.convert import convert_as
 from lightning_dopt.lowrank.cross_layer import CrossLinear, coefficient
 from lightning_dopt.lowrank.recompute import checkpoints
+from lightning_dopt.migrations.low_rank import before_0_6
 from recipes.llm import ByteGPT
 
 pytestmark = pytest.mark.filterwarnings(
@@ -97,7 +98,7 @@ def test_full_rank_without_the_chain_is_the_dense_model():
     dense = gpt()
     model = gpt()
     # Such factors are larger than their matrices, so `convert` would leave those dense.
-    convert_as(model, choose(model, Request(CRNet(beta=0.0, epsilon=0.0), "blocks", rank=1.0), spares=False))
+    convert_as(model, before_0_6(model, Request(CRNet(beta=0.0, epsilon=0.0), "blocks", rank=1.0)))
     for k in (1, 2, 3):
         for low, name in zip(layers(model, k), NAMES, strict=True):
             weight = dense.blocks[k].get_submodule(name).weight.data
