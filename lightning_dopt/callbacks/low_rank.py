@@ -38,8 +38,6 @@ from lightning_dopt.strategies.lockstep import check_lockstep
 from lightning_dopt.strategies.replica import ReplicaStrategy
 
 _MARK = "_low_rank"
-_DEFAULT_METHOD = "CRNET".lower()
-"""Not the object of a literal, so that its identity tells whether a method was given."""
 
 
 class LowRank(Callback):
@@ -85,7 +83,7 @@ class LowRank(Callback):
     def __init__(
         self,
         rank: Rank = None,
-        method: Method | str = _DEFAULT_METHOD,
+        method: Method | str = "crnet",
         blocks: str = "model.layers",
         targets: list[str] | None = None,
         budget: int | float | None = None,
@@ -107,7 +105,6 @@ class LowRank(Callback):
             raise RefusalError(
                 f"LowRank(merge=True): a layer of {type(self.method).__name__} is no matrix; use method='diagonal'"
             )
-        self._has_default_method = method is _DEFAULT_METHOD
         self._first_step = 0
         self._without_optimizer: dict[str, torch.Tensor] = {}
         self._refusal = ""
@@ -184,7 +181,7 @@ class LowRank(Callback):
 
     def _convert(self, trainer: Trainer, module: LightningModule, stage: str) -> None:
         path = _private.checkpoint_to_load(trainer)
-        if was_merged := merged.is_merged(module):
+        if merged.is_merged(module):
             if stage != "fit" and path is None:
                 return
             if not merged.unmerge(module):
@@ -195,18 +192,18 @@ class LowRank(Callback):
             self._conversions = []
             return
         if before is None:
-            self._convert_dense(trainer, module, stage, path, was_merged)
+            self._convert_dense(trainer, module, stage, path)
         elif not self._has_options(before):
             raise RefusalError(f"LowRank: the module was already converted, with {before}")
         self._conversions = conversions(module)
         if self._merges and not low_rank_checks.has_shards(trainer):
             notes.add_to_save_pretrained(module, conversions, merged.merge_checkpoint)
 
-    def _convert_dense(self, trainer: Trainer, module: Any, stage: str, path: Any, was_merged: bool) -> None:
+    def _convert_dense(self, trainer: Trainer, module: Any, stage: str, path: Any) -> None:
         weights = report.count(module.parameters())
         request = Request(self.method, self.blocks, self.targets, self.rank, self.budget, self.profile)
         from_scratch = self.init != "svd" and not self.method.keeps_weights
-        start = Start(module, choose(module, request), from_scratch, was_merged)
+        start = Start(module, choose(module, request), from_scratch)
         chosen = list(start.chosen.values())
         link = link_of(trainer)
         shapes_of_run = link.shapes if link is not None and stage == "fit" else None
@@ -233,8 +230,6 @@ class LowRank(Callback):
         setattr(module, _MARK, self._options())
 
         line = report.summary(module, weights, conversions(module), self.method, self.init, len(start.recovered))
-        if self._has_default_method and stage == "fit" and path is None:
-            line += "; method='diagonal' learned better than this default in our runs"
         for each in (line, *lines):
             rank_zero_info(each)
 

@@ -73,9 +73,7 @@ class _Search(NamedTuple):
         return (columns.T + starts).flatten()
 
 
-def recover(
-    weight: Tensor, conversion: dict[str, Any], name: str, support: Tensor | None = None, limit: float = EXACT
-) -> Recovered | None:
+def recover(weight: Tensor, conversion: dict[str, Any], name: str, support: Tensor | None = None) -> Recovered | None:
     """Return a matrix in the form that a conversion gives a layer, if it has that form.
 
     Args:
@@ -83,7 +81,6 @@ def recover(
         conversion: That of the layer's stack.
         name: The name of the layer there.
         support: Positions to try before a search.
-        limit: The largest relative error.
     """
     method = from_data(conversion["method"])
     rank = conversion["layers"][name]
@@ -92,6 +89,7 @@ def recover(
     matrix = weight.detach().to("cpu", wide(weight.dtype)).contiguous()
     found = _fit(matrix, rank, matrix.new_zeros(0).long() if support is None else support.cpu())
 
+    limit = EXACT
     outputs, inputs = matrix.shape[-2:]
     linear = nn.Linear(inputs, outputs, device="meta")
     count = method.cost(linear, rank, False) - Method().cost(linear, rank, False)

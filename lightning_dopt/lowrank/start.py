@@ -13,8 +13,6 @@ from lightning_dopt.lowrank.trained import first_trained
 
 _PROBES = 3
 """A stack was not merged if so many of its first layers were not. A single one may have been edited or still be zero."""
-_ANY_ERROR = 1.0
-"""The limit for trained weights that a start from scratch would discard: any approximation keeps more of them."""
 
 
 class Start:
@@ -24,14 +22,13 @@ class Start:
         model: The model.
         chosen: The conversions of a request.
         from_scratch: Whether that request discards the weights.
-        was_merged: Whether the model is known to have had factors.
 
     Attributes:
         chosen: The conversion of each stack, and of each of its copies.
         recovered: The factors that were found, by the path of their layer.
     """
 
-    def __init__(self, model: nn.Module, chosen: list[Conversion], from_scratch: bool, was_merged: bool) -> None:
+    def __init__(self, model: nn.Module, chosen: list[Conversion], from_scratch: bool) -> None:
         self._model = model
         self._originals: dict[str, str] = {}
         """The stack that each copy follows."""
@@ -44,25 +41,22 @@ class Start:
                 continue
             taken = {stack, *self._originals, *self._originals.values()}
             alike = [path for path, layout in layouts.items() if layout == layouts[stack] and path not in taken]
-            # Looking at the weights takes a while, so it is done only if the answer matters.
-            is_trained = from_scratch and bool(was_merged or alike) and first_trained(model, chosen) is not None
-            limit = _ANY_ERROR if was_merged and is_trained else recovery.EXACT
-            found = self._recover(each, stack, limit)
+            found = self._recover(each, stack)
             self.recovered |= found
             # The copy of a pretrained network may be a reference, as in distillation, and must keep what it knows.
-            may_add = bool(found) or (from_scratch and not is_trained)
+            may_add = bool(found) or (from_scratch and bool(alike) and first_trained(model, chosen) is None)
             for path in alike:
                 if may_add or path in self.chosen:
                     self._follow(each, path, len(found))
 
-    def _recover(self, conversion: Conversion, original: str, limit: float) -> dict[str, recovery.Recovered]:
+    def _recover(self, conversion: Conversion, original: str) -> dict[str, recovery.Recovered]:
         """Return the factors in the matrices of a stack. A copy tries the support of its ``original`` first."""
         found = {}
         names = [name for name, rank in conversion["layers"].items() if rank]
         for count, name in enumerate(names, 1):
             matrix = Matrix.at(self._model, joined(conversion["blocks"], name))
             support = getattr(self.recovered.get(joined(original, name)), "support", None)
-            if factors := recovery.recover(matrix.as_rows(matrix.weight), conversion, name, support, limit):
+            if factors := recovery.recover(matrix.as_rows(matrix.weight), conversion, name, support):
                 found[matrix.path] = factors
             if count == _PROBES and not found:
                 break
@@ -83,7 +77,7 @@ class Start:
             return
 
         if merged_layers:
-            found = self._recover(own, original["blocks"], recovery.EXACT)
+            found = self._recover(own, original["blocks"])
             if len(found) < merged_layers:
                 return
             self.recovered |= found

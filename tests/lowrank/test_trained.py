@@ -89,6 +89,16 @@ def test_a_new_model_needs_no_init(name, width):
 
 
 @pytest.mark.slow
+def test_a_merged_model_that_was_changed_much_is_refused():
+    module = Regressor(Net, adam)
+    trainer("auto", 1, max_steps=2, callbacks=[LowRank(3, "factored", merge=True)]).fit(module, regression())
+    for weight in module.net.blocks.parameters():
+        weight.data[weight.abs() < weight.abs().median()] = 0
+    with pytest.raises(ValueError, match=REFUSAL):
+        trainer("auto", 1, max_steps=2, callbacks=[LowRank(3, "factored", merge=True)]).fit(module, regression())
+
+
+@pytest.mark.slow
 def test_a_fit_refuses_trained_weights_unless_a_checkpoint_replaces_them(tmp_path):
     module = Regressor(Net, adam)
     trainer("auto", 1, max_steps=2).fit(module, regression())
