@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, wraps
+from types import MethodType
 from typing import Any
 
 import torch
@@ -13,7 +14,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from lightning_dopt._utils.patch import ignore
+from lightning_dopt._utils.patch import ignore, patch
 from lightning_dopt.corrections.base import BoundCorrection
 from lightning_dopt.errors import RefusalError
 
@@ -150,6 +151,38 @@ def before_update(optimizer: Optimizer, function: Callable[[Optimizer], None]) -
         return args, kwargs | {"closure": extended}
 
     return optimizer.register_step_pre_hook(hook)
+
+
+class AroundStep:
+    """Runs a function in place of the ``step`` of an optimizer. A wrapper often calls no hooks, or calls them too early.
+
+    Loops and schedulers replace ``step`` too, and hand on its attributes. A later engine so finds this object below theirs.
+    """
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self.function: Callable[..., Any] | None = None
+        """Gets the original method and its arguments."""
+        self._optimizer = optimizer
+        original = optimizer.step
+
+        @wraps(original)
+        def step(_: Optimizer, *args: Any, **options: Any) -> Any:
+            return original(*args, **options) if self.function is None else self.function(original, *args, **options)
+
+        vars(step)["around"] = self
+        self._method = MethodType(step, optimizer)
+        self._undo = patch(optimizer, step=self._method)
+
+    @classmethod
+    def of(cls, optimizer: Optimizer) -> AroundStep:
+        """Return the one object of an optimizer."""
+        return getattr(optimizer.step, "around", None) or cls(optimizer)
+
+    def close(self) -> None:
+        """Restore the method, unless that would also remove a later replacement."""
+        self.function = None
+        if self._optimizer.step is self._method:
+            self._undo()
 
 
 def has_hooks(optimizer: Optimizer) -> bool:

@@ -1,15 +1,17 @@
 """The outer step of ``slow_link``, which each replica takes on its own progress; see ``Plan(outer_step=True)``.
 
-The progress is the sum of the optimizer's updates. So neither the pull of a neighbor nor a write by the user's code is amplified,
-and both stay in the weights. After a write, the progress and the momentum of these weights start again::
+The progress is all that the optimizer's outermost ``step`` does outside its closure. So neither the pull of a neighbor nor a write
+by the user's code is amplified, and both stay in the weights. After a write, the progress and the momentum of these weights start
+again::
 
     weights += outer step(progress) - progress
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
@@ -21,7 +23,7 @@ from typing_extensions import override
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine.carried import Carried
-from lightning_dopt.engine.inner import before_update
+from lightning_dopt.engine.inner import AroundStep, before_update, has_hooks
 from lightning_dopt.engine.outer_step import OuterStep, gather
 from lightning_dopt.engine.storage import PART, Storage
 from lightning_dopt.errors import RefusalError
@@ -60,6 +62,7 @@ class ReplicaStep(Carried):
         self._replicas = 1 if sender.inner == "sgd" else replicas
         self._names: dict[Optimizer, list[str]] = {}
         """The weights of the optimizers that are within an update."""
+        self._is_in_outermost = False
         self._hooks = ExitStack()
         dense = [(lane, [f for f in lane.fields if sender.role(f.name) != "table"]) for lane in flat.lanes]
         self._lanes = [(lane, fields) for lane, fields in dense if any(field.numel for field in fields)]
@@ -89,14 +92,44 @@ class ReplicaStep(Carried):
         for outermost in optimizers:
             # Within ZeRO, a device updates only its share of the weights.
             is_divided = hasattr(outermost, "consolidate_state_dict")
-            for optimizer in [outermost] if is_divided else innermost([outermost], self._parameters.values()):
-                self._hooks.enter_context(before_update(optimizer, self._begin_update))
-                self._hooks.enter_context(optimizer.register_step_post_hook(self._end_update))
+            inner = [outermost] if is_divided else innermost([outermost], self._parameters.values())
+            # A module may bypass the outermost step, as with the two halves of SAM.
+            for optimizer in filter(has_hooks, inner):
+                self._hooks.enter_context(before_update(optimizer, partial(self._in_hook, self._begin_update)))
+                self._hooks.enter_context(optimizer.register_step_post_hook(partial(self._in_hook, self._end_update)))
+            # Torch's own optimizers move nothing before their closure or after their hooks, which saves two passes.
+            if not type(outermost).step.__module__.startswith("torch."):
+                around = AroundStep.of(outermost)
+                around.function = partial(self._measure, outermost)
+                self._hooks.callback(around.close)
 
     @override
     def close(self) -> None:
         """Remove the hooks."""
         self._hooks.close()
+
+    def _in_hook(self, function: Callable[[Optimizer], None], optimizer: Optimizer, *_: Any) -> None:
+        if not self._is_in_outermost:
+            function(optimizer)
+
+    def _measure(self, optimizer: Optimizer, step: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        if args and callable(args[0]):
+            args = (partial(self._unmeasured, optimizer, args[0]), *args[1:])
+        elif options.get("closure") is not None:
+            options["closure"] = partial(self._unmeasured, optimizer, options["closure"])
+        self._is_in_outermost = True
+        self._begin_update(optimizer)
+        try:
+            return step(*args, **options)
+        finally:
+            self._is_in_outermost = False
+            self._end_update(optimizer)
+
+    def _unmeasured(self, optimizer: Optimizer, closure: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        self._end_update(optimizer)
+        loss = closure(*args, **options)
+        self._begin_update(optimizer)
+        return loss
 
     def _begin_update(self, optimizer: Optimizer) -> None:
         if optimizer not in self._names:
@@ -104,7 +137,7 @@ class ReplicaStep(Carried):
             self._names[optimizer] = [name for name in self._progress if id(self._parameters[name]) in held]
             self._add_weights(self._names[optimizer], 1.0)
 
-    def _end_update(self, optimizer: Optimizer, *_: Any) -> None:
+    def _end_update(self, optimizer: Optimizer) -> None:
         self._add_weights(self._names.pop(optimizer, []), -1.0)
 
     def _end_updates(self) -> None:
@@ -155,6 +188,8 @@ class ReplicaStep(Carried):
                 if field.name in names:
                     progress.zero_()
                     clear_momentum(step.optimizer, progress)
+        # An update that has begun will subtract the weights at its end.
+        self._add_weights([name for held in self._names.values() for name in held if name in names], 1.0)
 
     @override
     def move(self, storage: Storage) -> None:
