@@ -265,7 +265,6 @@ class ModuleSimulation(Simulation):
     @override
     def _update(self, rank: int) -> None:
         if rank not in self._resting:
-            self._padding[rank].clear_gradients()
             self.ranks[rank].update(self._clips)
 
     @override

@@ -45,9 +45,6 @@ class Carried:
 
     # ------------------------------------------------------------------ steps that the user's code has undone
 
-    def forget_gradients(self, names: Collection[str]) -> None:
-        """Forget earlier gradients of these parameters, since their last step was a spike. Other ranks do the same."""
-
     def forget_weights(self, names: Collection[str]) -> None:
         """Forget the steps that led to the earlier values of these parameters, which were overwritten. It must send nothing."""
 

@@ -77,13 +77,9 @@ class CarriedSyncs(Carried):
             lane.move(storage)
 
     @override
-    def forget_gradients(self, names: Collection[str]) -> None:
+    def forget_weights(self, names: Collection[str]) -> None:
         for gradient in self._gradients:
             gradient.forget(names)
-
-    @override
-    def forget_weights(self, names: Collection[str]) -> None:
-        self.forget_gradients(names)
 
     @override
     def forget_together(self) -> Comm[None]:

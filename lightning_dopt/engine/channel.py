@@ -53,6 +53,9 @@ class Channel:
     averages_in: World | None = None
     """The ranks of this machine, if they have different messages and the channel carries their mean."""
 
+    memory_start = 0
+    """The element of the lane at which this rank's memory begins, if it keeps only a share."""
+
     phase: int | None = None
     """Index of the compressor, if a correction decides when it changes; else it follows from the rounds."""
 
@@ -297,6 +300,12 @@ class Channel:
         """Forget what the codec's memory remembers."""
         self.join()
         self.state.clear_memory()
+
+    def memories(self) -> list[tuple[int, Tensor]]:
+        """Return the vectors of the codec's memory, each after the element of the lane at which it begins."""
+        relayed = self.state.relay.values() if self.state.two_phase else ()
+        whole = [(self.memory_start, each) for each in self.state.memory.values()]
+        return whole + [(self.two_phase.mine.first, each) for each in relayed]
 
     def tensors(self) -> Tensors:
         """The state of the codec, its memory and the combine, for a checkpoint."""

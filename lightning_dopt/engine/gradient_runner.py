@@ -108,8 +108,6 @@ class GradientRunner:
         """Travels in the last bucket of a step, if :meth:`watch` asks for it."""
         self.before_send: Callable[[], None] | None = None
         """Is called before the first bucket of a step leaves. The engine sets it if the memories may be forgotten."""
-        self.norms: list[Tensor] = []
-        """Those of the last results, by bucket; they are taken only with :attr:`before_send`."""
 
     @property
     def adopts(self) -> bool:
@@ -325,11 +323,8 @@ class GradientRunner:
         """
         step = self.step
         self.runner.rounds += 1
-        self.norms = []
         for k in self.order:
             yield from self.runner.lanes[k].apply(step)
-            if self.before_send is not None:
-                self.norms.append(torch.linalg.vector_norm(self.copies[k].lane.live))
             if self.scale is not None:
                 # The scaler divides by it again.
                 self.copies[k].lane.live.mul_(self.scale)
@@ -350,6 +345,18 @@ class GradientRunner:
             fields = copy.lane.fields
             if 2 * sum(field.name in names for field in fields) > len(fields):
                 lane.channel.clear_memory()
+
+    def scale_memories(self, factors: Sequence[float]) -> None:
+        """Multiply the memory of each of the :attr:`fields` by a factor."""
+        views, scalars = [], []
+        for copy, lane, first in zip(self.copies, self.runner.lanes, self._starts, strict=False):
+            for start, memory in lane.channel.memories():
+                for field, factor in zip(copy.lane.fields, factors[first:], strict=False):
+                    if factor < 1.0 and field.offset + field.numel > start:
+                        views.append(memory[max(0, field.offset - start) : field.offset + field.numel - start])
+                        scalars.append(factor)
+        if views:
+            torch._foreach_mul_(views, scalars)
 
     def close(self) -> None:
         """Take the hooks off the parameters."""

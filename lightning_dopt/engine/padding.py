@@ -39,6 +39,7 @@ class PaddingRows:
             if engine.parameters[name] is not module.get_parameter(name):
                 self._drop(name)
                 user_code.warn(f"{name!r} is sharded, and the plan moves its row padding_idx; mask padded tokens")
+        engine.after_exchange = self._clear_gradients
         self._trained: dict[str, Tensor] = {}
         held = self._rows["gradients"] | self._rows["parameters"]
         self._hooks = {
@@ -71,7 +72,7 @@ class PaddingRows:
                 self._drop(name)
         return self._rows[slot]
 
-    def clear_gradients(self) -> None:
+    def _clear_gradients(self) -> None:
         """Set the gradients of the rows to zero again, after a sync of gradients."""
         for name, row in self._fixed_rows("gradients").items():
             gradient = self.engine.parameters[name].grad

@@ -118,6 +118,10 @@ class PhasedChannel(Channel):
             channel.clear_memory()
 
     @override
+    def memories(self) -> list[tuple[int, Tensor]]:
+        return list({id(each[1]): each for channel in self.channels for each in channel.memories()}.values())
+
+    @override
     def tensors(self) -> dict[str, Tensor]:
         found = super().tensors()
         for k, channel in enumerate(self.channels):

@@ -51,6 +51,7 @@ class SharedFactorsChannel(Channel):
         self.sends_serially = False
         share = share_of(lane, inside.size)
         self._own = slice(inside.rank * share.numel, (inside.rank + 1) * share.numel)
+        self.memory_start = self._own.start
         if not shared_memory:
             self.state.memory = {"residual": lane.live.new_zeros(share.numel, dtype=lane.message_dtype)}
 
