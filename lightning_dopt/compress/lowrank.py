@@ -237,9 +237,9 @@ class LowRank(Compressor):
         if not groups:
             return list(room.owns), list(room.means)
 
-        for group, p in zip(groups, orthonormal_each(sums[: len(groups)]), strict=True):
-            group.p = p
-            group.q = group.transposed_times(group.p)
+        for group, p, total in zip(groups, orthonormal_each(sums[: len(groups)]), sums, strict=False):
+            group.q = group.transposed_times(p)
+            group.p = _within_rows(p, total)
             group.add_products(room.owns, group.q, room.factor or 1.0, clear=room.factor is None)
         second = [group.q for group in groups]
         for group, total in zip(groups, split((yield join(second)), second), strict=True):
@@ -265,21 +265,22 @@ def _rounded_rounds(
     Rounding ``P`` only turns the subspace. What it takes from ``Q`` and from whole tensors stays in the residuals. Factors travel
     column by column, since their columns differ in size. The products that find them may use TF32. Its errors stay there too.
     """
+    second = []
     if groups:
-        for group, q in zip(groups, orthonormal_each([group.q for group in groups]), strict=True):
-            group.q = q
-        first = [group.times(group.q, rough=True).mT for group in groups]
+        starts = orthonormal_each([group.q for group in groups])
+        first = [group.times(start, rough=True).mT for group, start in zip(groups, starts, strict=True)]
         own = join_stacks(first)
         mean = (yield own) / size
-        bases = orthonormal_each([each.mT for each in split_stacks(mean, first)])
-        for group, shift, basis in zip(groups, split_stacks(mean - own, first), bases, strict=True):
+        spans = [each.mT for each in split_stacks(mean, first)]
+        shifts = split_stacks(mean - own, first)
+        for group, start, shift, span, basis in zip(groups, starts, shifts, spans, orthonormal_each(spans), strict=True):
             # Each rank takes the mean as its own part along Q, which keeps the sum of the residuals.
             # Otherwise they drift apart there, and the rounding errors grow with them.
             group.p = shift.mT
-            group.add_products(room.owns, group.q, 1.0, clear=False)
-            group.p = basis
+            group.add_products(room.owns, _within_rows(start, group.q), 1.0, clear=False)
+            second.append(group.transposed_times(basis, rough=True).mT)
+            group.p = _within_rows(basis, span)
 
-    second = [group.transposed_times(group.p, rough=True).mT for group in groups]
     isolated = room.held.isolated if room.held else Tensor.detach
     second += [isolated(room.owns[i])[None] for i in whole]
     own = join_stacks(second)
@@ -411,13 +412,17 @@ def _groups(
 
 
 def orthonormal(p: Tensor) -> Tensor:
-    """Orthonormal columns with a span that contains the columns of ``p`` (tall, possibly batched).
+    """Orthonormal columns with a span that contains the columns of ``p`` (tall, possibly batched), :func:`_within_rows`."""
+    return _within_rows(torch.linalg.qr(p).Q, p)
 
-    If columns are dependent or zero, Householder reflections complete the basis with other directions. The projection onto it
-    is still orthogonal, zero still gives zero, and a direction that is missing in one step can return in the next. If such
-    columns were set to zero, a warm start could never recover a lost rank.
+
+def _within_rows(basis: Tensor, p: Tensor) -> Tensor:
+    """Return the basis of ``p`` with zeros in the rows in which ``p`` has only zeros, such as those of unused tokens.
+
+    Householder reflections leave rounding errors in the first rows, and complete dependent columns there. Adam would take full
+    steps along them. A warm start needs the whole basis, or it could never recover a lost rank.
     """
-    return torch.linalg.qr(p).Q
+    return basis * p.any(dim=-1, keepdim=True)
 
 
 def _starts(stored: list[Tensor | None], b: int, r: int, like: Tensor, generator: torch.Generator) -> Tensor:

@@ -296,16 +296,11 @@ class Channel:
         self.join()
         self.state.undo()
 
-    def clear_memory(self) -> None:
-        """Forget what the codec's memory remembers."""
-        self.join()
-        self.state.clear_memory()
-
     def memories(self) -> list[tuple[int, Tensor]]:
         """Return the vectors of the codec's memory, each after the element of the lane at which it begins."""
-        relayed = self.state.relay.values() if self.state.two_phase else ()
-        whole = [(self.memory_start, each) for each in self.state.memory.values()]
-        return whole + [(self.two_phase.mine.first, each) for each in relayed]
+        self.join()
+        starts = {"memory": self.memory_start, "relay": self.two_phase.mine.first}
+        return [(start, tensor) for kind, start in starts.items() for tensor in self.state.with_copies(kind)]
 
     def tensors(self) -> Tensors:
         """The state of the codec, its memory and the combine, for a checkpoint."""

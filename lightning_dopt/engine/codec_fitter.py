@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Collection
 from statistics import median_low
 from typing import Any
 
@@ -14,7 +13,9 @@ from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.engine.build import Builder
-from lightning_dopt.engine.codec_ladder import CODECS, CodecLadder, StepTimes
+from lightning_dopt.engine.codec_ladder import CODECS, FOUR_BITS, CodecLadder, StepTimes
+from lightning_dopt.engine.gradient_half import GradientHalf
+from lightning_dopt.engine.masked_gradients import MaskedGradients
 from lightning_dopt.engine.shared_times import SharedTimes
 from lightning_dopt.sync.ladder import LOST
 
@@ -34,17 +35,18 @@ class CodecFitter(SharedTimes):
     The devices of a machine hold the same shares of the residuals on all rungs.
 
     A virtual clock knows no overlap with the backward pass. There the run takes the rung that real ranks are expected to take.
-    The arguments are those of :class:`~lightning_dopt.engine.link_fitter.LinkFitter`.
+    A mask keeps the run at four bits or more. If it begins on a low rank, ``half`` drops the gradients until the run has left that.
     """
 
     key = "codec_fitter"
 
-    def __init__(self, builder: Builder, masked: Collection[str]) -> None:
+    def __init__(self, builder: Builder, masks: MaskedGradients, half: GradientHalf) -> None:
         self._gradients = [group[-1] for group in builder.gradients if group]
         self.runners = [gradients.runner for gradients in self._gradients]
         super().__init__(builder, {runner.label for runner in self.runners})
         self._travel.has_begun = self._report_travel.has_begun = self._clock.reached
-        self.masked = masked
+        self._masks = masks
+        self._half = half
         lanes = [lane.lane for runner in self.runners for lane in runner.lanes]
         self.ladder = CodecLadder((field.shape for lane in lanes for field in lane.fields), len(lanes))
         self._steps = 0
@@ -66,6 +68,12 @@ class CodecFitter(SharedTimes):
         """Take this step's part in a measurement."""
         self._steps += 1
         self._clock.lap()
+        if self._half.has_seen_mask and self.ladder.rung > FOUR_BITS:
+            self.ladder.keep_zeros()
+            self._set_rung()
+            # The factors have left their errors in the masked elements, too.
+            for gradients in self._gradients:
+                gradients.forget(gradients.names)
         if not self._has_pinged and self.world.link is None:
             # The round trip must be known before the first travel is judged.
             entries = self.world.ledger.entries
@@ -84,7 +92,7 @@ class CodecFitter(SharedTimes):
         if place == _EVERY - 1 or is_hurried:
             times = self._own_times()
             # A rank's travel includes its wait for later ranks, so the shortest is the link's.
-            self._share([times.step, -times.travel, float(bool(self.masked)), -self._round_trip])
+            self._share([times.step, -times.travel, float(bool(self._masks.names)), -self._round_trip])
             yield from self._copy_ahead()
         if place == 0:
             yield from self.wait_pending()
@@ -122,6 +130,7 @@ class CodecFitter(SharedTimes):
             self._set_rung()
 
     def _set_rung(self) -> None:
+        self._half.masks = self._masks if self.ladder.rung > FOUR_BITS and self._half.sends_requests else None
         for runner in self.runners:
             sync = copy.copy(runner.sync)
             _, memory = as_compressor(sync.codec)

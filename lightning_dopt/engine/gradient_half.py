@@ -2,7 +2,7 @@
 
 Besides gradients, ranks exchange **flags**, one byte each, in one small all-reduce: for every rank whether its gradients are not
 finite, whether its set of parameters with a gradient has changed, and whether it asks the others to agree on something (a write,
-for one); for every parameter whether any rank has a gradient. All ranks read the same flags, so all give up the same steps and
+for one), and whether it has a mask that the codec would fill; for every parameter whether any rank has a gradient. All ranks read the same flags, so all give up the same steps and
 leave the same parameters without a gradient. The :class:`Mode` of a step says when the flags travel::
 
     FLAGS_FIRST   backward, scan            ─▶ flags ─▶ buckets ─▶ apply
@@ -42,12 +42,13 @@ from lightning_dopt.engine import nonfinite
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.late import LateGradients
+from lightning_dopt.engine.masked_gradients import MaskedGradients
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Handover
 from lightning_dopt.plan import Plan
 
-_NONFINITE, _CHANGED, _ASKS = 1, 2, 4
+_NONFINITE, _CHANGED, _ASKS, _MASKED = 1, 2, 4, 8
 """The bits of a rank's flag."""
 
 
@@ -141,6 +142,11 @@ class GradientHalf:
         """Whether this rank asks all others to agree on something after this step."""
         self.asked = False
         """Whether a rank has asked for that; the same on all ranks."""
+        self.masks: MaskedGradients | None = None
+        """Is set while a codec fills zeros and could be replaced. A step in which a rank has a mask then gets gradients of zero."""
+        self.has_seen_mask = False
+        """Whether that has happened; the same on all ranks."""
+        self._is_void: Tensor | None = None
         self._agreed = [_Agreed() for _ in groups]
         self._early = self if _can_repeat(plan) and any(runners) else self._machine
         """Exchanges gradients before a step is certain: all of this half, or only its mean within the machine."""
@@ -233,7 +239,7 @@ class GradientHalf:
         self.step = self.world.step = step
         names = self.groups[group]
         gradients = self.runners[group]
-        self._suspect = None
+        self._suspect = self._is_void = None
         self.guard.begin(group)
         if self._machine is not None:
             # The mean keeps the scale, and passes an overflow on to all ranks of the machine.
@@ -263,11 +269,11 @@ class GradientHalf:
         used = self._agreed[group].used
         for gradient in gradients:
             if used is None:
-                yield from gradient.apply()
+                yield from gradient.apply(is_void=self._is_void)
             else:
                 # `used` has the parameters of all syncs, one sync after the other.
                 count = len(gradient.present)
-                yield from gradient.apply(used[:count])
+                yield from gradient.apply(used[:count], self._is_void)
                 used = used[count:]
         if scale is not None and is_watched:
             # Sparse gradients that have left during backward come back sparse, and the others dense.
@@ -341,7 +347,7 @@ class GradientHalf:
         if not self._accept(group, flags, checked=True):
             return False
         # On an accelerator the flags have not been read yet, so the gradients may still be bad.
-        _silence(own, bad)
+        nonfinite.silence(own, bad)
         self._send_buckets(group)
         for gradient in self.runners[group]:
             yield from gradient.wait_pending()
@@ -353,7 +359,7 @@ class GradientHalf:
         if scans:
             own = [self.parameters[name].grad for name in self.groups[group]]
             bad = nonfinite.any_nonfinite(own)
-            _silence(own, bad)
+            nonfinite.silence(own, bad)
         self._send_buckets(group)
         return self._finish(group, bad)
 
@@ -475,7 +481,11 @@ class GradientHalf:
             if self.asks:
                 rank_flags[self.world.rank] |= _ASKS
             agreed.present = present
+        if self.masks is not None and self.masks.names:
+            rank_flags[self.world.rank] |= _MASKED
         flags = upload([*rank_flags, *present], torch.uint8, self.device)
+        if self.masks is not None and self.masks.new is not None:
+            flags[self.world.rank] |= _MASKED * self.masks.new.to(self.device, torch.uint8)
         if bad is not None and bad is not nonfinite.FINITE:
             # This sets the bit _NONFINITE on the device. Reading `bad` on the host would wait for it.
             flags[self.world.rank] += bad.to(self.device)
@@ -500,6 +510,9 @@ class GradientHalf:
             self._earlier_flags = _later.copying(flags)
         if any(flag & _ASKS for flag in rank_flags):
             self.asked = True
+        if self.masks is not None:
+            self.has_seen_mask |= any(flag & _MASKED for flag in rank_flags)
+            self._is_void = (flags & _MASKED).any()
         return flags & _NONFINITE
 
     def used(self, gradients: Sequence[GradientRunner], received: Tensor | None) -> list[bool] | None:
@@ -624,12 +637,6 @@ def _wait(flags: Pending | Tensor | None) -> Comm[Tensor | None]:
         received: Tensor = yield flags
         return received
     return flags
-
-
-def _silence(gradients: Sequence[Tensor | None], bad: Tensor) -> None:
-    # Reading the flag would wait for an accelerator.
-    if not bad.is_cpu or bad:
-        nonfinite.silence(gradients, bad)
 
 
 def _any_nonfinite_bucket(gradients: Sequence[GradientRunner]) -> Tensor:

@@ -31,7 +31,7 @@ from lightning_dopt.engine import hops
 from lightning_dopt.engine.alarm import Alarm
 from lightning_dopt.engine.bucket_order import BucketOrder
 from lightning_dopt.engine.convoy import Convoy
-from lightning_dopt.engine.nonfinite import FINITE, silence_bucket
+from lightning_dopt.engine.nonfinite import FINITE, silence, silence_bucket
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.engine.unreached import unreached
 from lightning_dopt.flat.slots import Field, FlatGradients, Handover
@@ -315,16 +315,19 @@ class GradientRunner:
         """Which parameters have a gradient on this rank, bucket by bucket."""
         return [has_gradient for copy in self.copies for has_gradient in copy.present]
 
-    def apply(self, used: Sequence[bool] | None = None) -> Comm[None]:
+    def apply(self, used: Sequence[bool] | None = None, is_void: Tensor | None = None) -> Comm[None]:
         """Apply all buckets and hand the gradients back.
 
         Args:
             used: Which parameters have a gradient on some rank, in the order of :attr:`present`; ``None``: all.
+            is_void: A flag on the device. If it is set, the gradients are zeros.
         """
         step = self.step
         self.runner.rounds += 1
         for k in self.order:
             yield from self.runner.lanes[k].apply(step)
+            if is_void is not None:
+                silence([self.copies[k].lane.live], is_void)
             if self.scale is not None:
                 # The scaler divides by it again.
                 self.copies[k].lane.live.mul_(self.scale)
@@ -338,13 +341,9 @@ class GradientRunner:
             lane.abandon()
 
     def forget(self, names: Collection[str]) -> None:
-        """Clear the memories of the buckets that consist mostly of these parameters. Other buckets would lose too much."""
-        if self.before_send is None:
-            return
-        for copy, lane in zip(self.copies, self.runner.lanes, strict=True):
-            fields = copy.lane.fields
-            if 2 * sum(field.name in names for field in fields) > len(fields):
-                lane.channel.clear_memory()
+        """Clear the memories of these parameters. Warm starts stay, since they only choose directions."""
+        if self.before_send is not None:
+            self.scale_memories([float(field.name not in names) for field in self.fields])
 
     def scale_memories(self, factors: Sequence[float]) -> None:
         """Multiply the memory of each of the :attr:`fields` by a factor."""

@@ -589,7 +589,8 @@ class LaneRunner:
 
     def renew(self) -> None:
         """Take the live tensors as the anchor, and reset the outer optimizer and the memories. See :attr:`can_renew_alone`."""
-        self.channel.clear_memory()
+        for _, memory in self.channel.memories():
+            memory.zero_()
         self.channel.state.reset()
         self.late = None
         self.treated = None

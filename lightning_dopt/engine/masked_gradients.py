@@ -1,8 +1,8 @@
-"""Refuses gradient masks under plans that would move the masked elements."""
+"""Finds gradient masks, so that a plan can spare the masked elements or refuse them."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Mapping, MutableMapping
 from functools import partial
 from typing import Any
 
@@ -13,6 +13,7 @@ from typing_extensions import override
 from lightning_dopt._utils import later as _later
 from lightning_dopt._utils import user_code
 from lightning_dopt._utils.part import Part
+from lightning_dopt.compress.memory import Rounded
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.spreading import may_spread, spreader
@@ -22,7 +23,7 @@ from lightning_dopt.plan import Plan, Sync
 STEPS = 2
 """Steps that are watched; the second sees hooks that were registered after the engine was made."""
 EVERY = 8
-"""After those, the hooks on parameters are watched in one of this many steps."""
+"""After those, the hooks on parameters are watched in one of this many steps, and after a write or a new hook."""
 RARELY = 64
 """The same for masks after backward, which cost more to find."""
 _NOTICEABLE = 1e-3
@@ -61,8 +62,13 @@ class MaskedGradients(Carried):
         """Whether only the user changes gradients between backward and the end of the step."""
         self.names: set[str] = set()
         """The parameters that were found masked, under syncs that can spare them."""
+        self.new: Tensor | None = None
+        """Whether this step has shown a mask, as a flag on the device. It adds to :attr:`names` a little later."""
         self._after_backward: dict[str, Tensor] = {}
         self._undo: list[Callable[[], None]] = []
+        self._suspects_until = 0
+        """The last step to watch after a write or a new hook. There are two, since the first backward pass may be over already."""
+        self._keys = self._hook_keys()
         self._watch()
 
     @property
@@ -73,6 +79,24 @@ class MaskedGradients(Carried):
         watched = [self.parameters[name] for name in self._syncs]
         return sum(p.numel() for p in watched) + max((p.nbytes for p in watched), default=0)
 
+    def before_step(self) -> None:
+        """Watch the coming step if a hook is new, or if weights were written, as by pruning."""
+        keys, self._keys = self._keys, self._hook_keys()
+        if self._keys - keys:
+            self._suspects_until = self._step + 1
+        if self._step <= self._suspects_until:
+            self.close()
+            self._watch()
+
+    def _hook_keys(self) -> set[int]:
+        tables = (hooks for name in self._syncs for hooks, _ in _hooks(self.parameters[name]))
+        return {key for hooks in tables for key, hook in hooks.items() if _is_of_user(hook)}
+
+    @override
+    def forget_weights(self, names: Collection[str]) -> None:
+        if names:
+            self._suspects_until = self._step + 1
+
     def stepped(self) -> None:
         """After the optimizer's update, while it :attr:`watches`.
 
@@ -80,7 +104,8 @@ class MaskedGradients(Carried):
             ValueError: a gradient was masked, and the plan does not keep zeros.
         """
         self._step += 1
-        watches_next = self._step <= STEPS or self._step % EVERY == 0
+        self.new = None
+        watches_next = self._step <= max(STEPS, self._suspects_until) or self._step % EVERY == 0
         if not (self._undo or watches_next):
             return
         for name, before in self._after_backward.items():
@@ -112,19 +137,17 @@ class MaskedGradients(Carried):
     def _watch(self) -> None:
         """Wrap the user's hooks for the coming step, and note the gradients after backward if that is due."""
         notes = self._until_step
-        self._found: Callable[[str, list[float]], None] = self._refuse
         if self._step > STEPS:
-            self._found = partial(self._warn, self._step)
             every = self.after_backward_every
-            notes = notes and every is not None and self._step % every == 0
+            notes = notes and every is not None and (self._step % every == 0 or self._step <= self._suspects_until)
+        self._found = partial(self._act, self._step)
         for name in self._syncs:
             parameter = self.parameters[name]
             if parameter.is_meta or not (parameter.requires_grad and parameter.is_leaf):
                 continue
             for hooks, accumulated in _hooks(parameter):
                 for key, hook in list(hooks.items()):
-                    # Only the user's hooks can be masks.
-                    if not str(getattr(hook, "__module__", "")).startswith("lightning_dopt.engine."):
+                    if _is_of_user(hook):
                         hooks[key] = _WatchedHook(hook, accumulated, partial(self._compare, name))
                         self._undo.append(partial(_unwrap, hooks, key))
             if notes:
@@ -132,40 +155,37 @@ class MaskedGradients(Carried):
                 self._undo.append(handle.remove)
 
     def _compare(self, name: str, before: Tensor, after: Tensor) -> None:
-        _later.read((before & (after == 0)).any(), partial(self._found, name))
+        masked = before & (after == 0)
+        is_masked = masked.any()
+        self.new = is_masked if self.new is None else is_masked | self.new.to(is_masked.device)
+        weights = self.parameters[name].detach()
+        holds_values = (masked & (weights != 0)).any() if weights.shape == masked.shape else is_masked
+        _later.read(torch.stack([is_masked, holds_values]), partial(self._found, name))
 
-    def _refuse(self, name: str, masked: list[float]) -> None:
-        if not any(masked):
+    def _act(self, step: int, name: str, flags: list[float]) -> None:
+        is_masked, holds_values = flags
+        if not is_masked or name in self.names:
             return
-        problem = self._problem(name)
-        if problem is not None:
-            raise RefusalError(problem)
-
-    def _warn(self, step: int, name: str, masked: list[float]) -> None:
-        if not any(masked):
-            return
-        # Ask also after the one warning, since this adds to `names`.
-        problem = self._problem(name)
-        if problem is not None and not self._warned:
-            self._warned = True
-            user_code.warn(f"step {step}: {problem}")
-
-    def _problem(self, name: str) -> str | None:
-        """Return why the plan would move the masked elements of a parameter, or ``None`` if it can keep them still."""
         sync = self._syncs[name]
         # The search runs the codec on probes, so it is done only when needed, and once.
         if id(sync) not in self._spreaders:
             self._spreaders[id(sync)] = spreader(self.plan, sync, self.size)
         component = self._spreaders[id(sync)]
-        if component is None:
+        # Rounding keeps zeros exactly. Of other weights it keeps the mean as far as their dtype does, which justifies no late stop.
+        if component is None or (component == Rounded() and (step > STEPS or not holds_values)):
             if sync.isotropic or self.plan.fit_link or self.plan.fits_codec or self.plan.outer_step:
                 self.names.add(name)
-            return None
+            return
         late = "mask it in on_before_optimizer_step, " if sync.what.slot == "gradients" else ""
-        return (
+        problem = (
             f"the gradient of {name!r} is masked, but {component!r} would move the masked elements: {late}make the trained "
             "part a parameter of its own, or use a plan that keeps zeros, such as DiLoCoStrategy or CompressedDDPStrategy"
         )
+        if step <= STEPS:
+            raise RefusalError(problem)
+        if not self._warned:
+            self._warned = True
+            user_code.warn(f"step {step}: {problem}")
 
 
 class _WatchedHook:
@@ -218,6 +238,12 @@ def _hooks(parameter: Tensor) -> list[tuple[MutableMapping[int, Any], bool]]:
     """Return the hooks before and after accumulation, each with whether it is the latter. torch has no public way to them."""
     found = ((parameter._backward_hooks, False), (parameter._post_accumulate_grad_hooks, True))
     return [(hooks, accumulated) for hooks, accumulated in found if hooks]
+
+
+def _is_of_user(hook: Callable[..., Any]) -> bool:
+    """Return whether a hook can be a mask, also while it is watched."""
+    module = str(getattr(getattr(hook, "func", hook), "__module__", ""))
+    return isinstance(hook, _WatchedHook) or not module.startswith("lightning_dopt.engine.")
 
 
 def _unwrap(hooks: MutableMapping[int, Any], key: int) -> None:

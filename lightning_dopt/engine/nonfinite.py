@@ -50,6 +50,9 @@ def any_nonfinite(gradients: Sequence[Tensor | None]) -> Tensor:
 
 def silence(gradients: Sequence[Tensor | None], bad: Tensor) -> None:
     """Make gradients zero if ``bad`` is set."""
+    # Reading the flag would wait for an accelerator.
+    if bad.is_cpu and not bad:
+        return
     for gradient in gradients:
         if gradient is None:
             continue

@@ -5,21 +5,22 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from lightning_dopt._utils import user_code
+from lightning_dopt._utils.tensors import local
 from lightning_dopt.engine.build import selected
 from lightning_dopt.engine.engine import Engine
+from lightning_dopt.engine.gradient_runner import call_on_gradient
 from lightning_dopt.engine.spreading import may_spread, spreader
 from lightning_dopt.engine.sync_runner import lanes_of
+from lightning_dopt.errors import RefusalError
 
 
 class PaddingRows:
     """The rows ``padding_idx`` of a module's embeddings, unless their first gradient is not zero, as with a tied output layer.
-
-    Those of sharded embeddings are not held; a warning says so.
 
     Args:
         module: The module.
@@ -35,15 +36,11 @@ class PaddingRows:
         """For each kind of sync, the padding rows that it would move, by the name of their parameter."""
         if rows:
             self._add_moved_rows(rows)
-        for name in self._rows["gradients"] | self._rows["parameters"]:
-            if engine.parameters[name] is not module.get_parameter(name):
-                self._drop(name)
-                user_code.warn(f"{name!r} is sharded, and the plan moves its row padding_idx; mask padded tokens")
         engine.after_exchange = self._clear_gradients
         self._trained: dict[str, Tensor] = {}
         held = self._rows["gradients"] | self._rows["parameters"]
         self._hooks = {
-            name: engine.parameters[name].register_hook(partial(self._note, name, row))  # type: ignore[no-untyped-call]
+            name: call_on_gradient(engine.inner.parameters[name], partial(self._note, name, row))
             for name, row in held.items()
         }
 
@@ -52,14 +49,18 @@ class PaddingRows:
         for sync in engine.plan:
             slot = sync.what.slot
             if slot in self._rows and may_spread(sync) and spreader(engine.plan, sync, engine.world.size):
-                self._rows[slot] |= {name: rows[name] for name in selected(sync, engine.parameters) if name in rows}
+                for name in rows.keys() & set(selected(sync, engine.parameters)):
+                    row = rows[name] - _first_row(engine.inner.parameters[name], name)
+                    if 0 <= row < len(engine.parameters[name]):
+                        self._rows[slot][name] = row
 
     def _drop(self, name: str) -> None:
         for rows in self._rows.values():
             rows.pop(name, None)
 
-    def _note(self, name: str, row: int, gradient: Tensor) -> None:
-        if not gradient.is_sparse:
+    def _note(self, name: str, row: int, parameter: Tensor) -> None:
+        gradient = local(parameter.grad)
+        if gradient is not None and not gradient.is_sparse:
             # The flag is read later, since backward must not wait for the device.
             self._trained[name] = gradient[row].any()
 
@@ -83,14 +84,14 @@ class PaddingRows:
     def kept(self) -> Iterator[None]:
         """After the block, in which syncs of parameters run, the rows and their anchors have the values from before it."""
         rows = self._fixed_rows("parameters")
-        parameters = self.engine.parameters
-        kept = {name: parameters[name].data[row].clone() for name, row in rows.items()}
+        parameters = self.engine.inner.parameters
+        kept = {name: local(parameters[name].data)[row].clone() for name, row in rows.items()}
         yield
         if not kept:
             return
         with torch.no_grad():
             for name, value in kept.items():
-                parameters[name].data[rows[name]] = value
+                local(parameters[name].data)[rows[name]] = value
             for lane in lanes_of(runner for runner in self.engine.runners if not runner.packed):
                 for field in lane.lane.fields:
                     if lane.anchor is not None and field.name in kept:
@@ -102,3 +103,13 @@ class PaddingRows:
             hook.remove()
         self._hooks.clear()
         self._trained.clear()
+
+
+def _first_row(table: Any, name: str) -> int:
+    """Return the row of a table with which this rank's shard begins."""
+    if len(local(table)) == len(table):
+        return 0
+    if table.device_mesh.ndim > 1:
+        raise RefusalError(f"{name!r} is split along several axes, and the plan would move its row padding_idx; freeze it")
+    rank: int = table.device_mesh.get_local_rank()
+    return rank * -(-len(table) // int(table.device_mesh.size()))

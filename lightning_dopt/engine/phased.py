@@ -113,11 +113,6 @@ class PhasedChannel(Channel):
             channel.undo()
 
     @override
-    def clear_memory(self) -> None:
-        for channel in self.channels:
-            channel.clear_memory()
-
-    @override
     def memories(self) -> list[tuple[int, Tensor]]:
         return list({id(each[1]): each for channel in self.channels for each in channel.memories()}.values())
 

@@ -9,6 +9,8 @@ A tensor with a slot that is not aligned lies in a spare place of the buffer.
 from __future__ import annotations
 
 import gc
+import sys
+import traceback
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TypeGuard
 
@@ -178,7 +180,7 @@ def pinned_parameters(module: nn.Module) -> set[str]:
     """Return the names of the trainable parameters that must stay in their memory.
 
     These are the weights of recurrent layers on an accelerator, which cuDNN keeps in a buffer of its own, and parameters that share
-    memory with a frozen parameter, a buffer or another attribute. A CUDA graph replays with the addresses of its capture, and does
+    memory with a frozen parameter, a buffer or another attribute. A captured graph replays with the addresses of its capture, and does
     not tell them, so all weights on an accelerator stay if one exists.
     """
     parameters = dict(module.named_parameters())
@@ -191,15 +193,30 @@ def pinned_parameters(module: nn.Module) -> set[str]:
     }
     names = overlapping(parameters | dict(module.named_buffers()) | attributes)
     on_device = {name for name, p in parameters.items() if not p.is_cpu}
-    if on_device and _has_cuda_graph():
+    if on_device and _has_graph(module):
         names |= on_device
     names |= {name for name in on_device if id(parameters[name]) in recurrent}
     return {name for name in names if name in parameters and parameters[name].requires_grad}
 
 
-def _has_cuda_graph() -> bool:
+def _has_graph(module: nn.Module) -> bool:
+    objects = gc.get_objects()
+    # A graph is younger than the weights that it uses, so gc.freeze() can hide it only together with them.
+    if not set(map(id, objects)).issuperset(map(id, module.parameters())):
+        objects = _reachable([*objects, sys.modules, *(frame.f_locals for frame, _ in traceback.walk_stack(None))])
+    places = (("cuda", "CUDAGraph"), ("xpu", "XPUGraph"), ("accelerator", "Graph"))
+    graphs = tuple(filter(None, (getattr(getattr(torch, device, None), name, None) for device, name in places)))
     # Unlike isinstance, this wakes no lazy object.
-    return any(issubclass(kind, torch.cuda.CUDAGraph) for kind in set(map(type, gc.get_objects())))
+    return any(issubclass(kind, graphs) for kind in set(map(type, objects)))
+
+
+def _reachable(objects: list[object]) -> list[object]:
+    seen: dict[int, object] = {}
+    while objects:
+        new = {id(each): each for each in objects if id(each) not in seen}
+        seen |= new
+        objects = list(filter(gc.is_tracked, gc.get_referents(*new.values())))
+    return list(seen.values())
 
 
 def conform_states(optimizers: Iterable[Optimizer]) -> None:

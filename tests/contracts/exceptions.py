@@ -87,8 +87,7 @@ WARNED = {
     **dict.fromkeys(("async_gossip", "a2cid2"), _NO_COMMON_STEP),
     "dadao": {**_NO_COMMON_STEP, "has no gradient, but the method moves all weights": "tied_and_unused"},
     "compressed steps": {**_LATE_MASK, "has no gradient on this rank, but the error of": "tied_and_unused"},
-    **dict.fromkeys(("demo", "dion"), _LATE_MASK),
-    "flexdemo": {**_LATE_MASK, "the plan moves its row padding_idx": "padding_row"},
+    **dict.fromkeys(("demo", "dion", "flexdemo"), _LATE_MASK),
 }
 """The same for rows that end otherwise than with DDP: words of the warning that says so when it happens."""
 

@@ -279,6 +279,8 @@ class BaseStrategy(RankFiles):
         if validates_by_time and self.world_size > 1 and self._validation_clock is None:
             self._validation_clock = ValidationClock(self._trainer)
         self._check_requests_to_ddp()
+        if self.driver is not None:
+            self.driver.refuse_infinite_weights()
         self._start_training()
         self._warn_at_start()
         self._gain = Gain(self.ledger, self._complete_steps, self.tells_bytes)
