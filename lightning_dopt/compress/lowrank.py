@@ -273,7 +273,9 @@ def _rounded_rounds(
         mean = (yield own) / size
         spans = [each.mT for each in split_stacks(mean, first)]
         shifts = split_stacks(mean - own, first)
-        for group, start, shift, span, basis in zip(groups, starts, shifts, spans, orthonormal_each(spans), strict=True):
+        for group, start, shift, span, basis in zip(
+            groups, starts, shifts, spans, orthonormal_each(spans), strict=True
+        ):
             # Each rank takes the mean as its own part along Q, which keeps the sum of the residuals.
             # Otherwise they drift apart there, and the rounding errors grow with them.
             group.p = shift.mT

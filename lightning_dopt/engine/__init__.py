@@ -25,8 +25,8 @@ Modules, by their job:
   that they need, ``table_steps`` scales the steps of embeddings, and ``variates`` corrects for different data.
 * **State between steps** has one interface, in ``carried``. ``carried_syncs`` and ``channel_state`` hold that of the syncs, and
   ``resolved`` the choices that a resumed run keeps.
-* **Undone steps** are found by ``spikes``, and by ``writes`` and ``rollbacks`` from a sample of ``lines``. ``findings`` reads
-  their results from an accelerator.
+* **Undone steps** are found by ``clipping``, and by ``writes`` and ``rollbacks`` from a sample of ``lines``. ``findings``
+  reads their results from an accelerator.
 * **The link** is fitted by ``link_fitter`` for rounds, and by ``codec_fitter`` and ``codec_ladder`` for gradients. They measure
   with ``shared_times`` and ``device_clock``.
 * **The place of the state** is chosen by ``placement`` and ``host_memory``, and described by ``storage``. ``staging`` copies it.
@@ -78,8 +78,8 @@ The first ``before_step`` compares hashes, and gives all ranks the weights of ra
 changes; ``engine.shares_start = False`` turns that off. After overwriting weights, run ``engine.restart()`` on all ranks.
 
 Exact diffusion needs ``lr``, syncs of optimizer states need ``optimizer_state``, and methods that take the steps themselves
-need ``optimizers``. In float16, pass the loss scale to ``watch_gradients`` and ``on_gradients``. With ``gradient_groups``, call
-``on_gradients(group=k)``.
+need ``optimizers``. With these, error feedback also sees your clipping. In float16, pass the loss scale to ``watch_gradients`` and
+``on_gradients``. With ``gradient_groups``, call ``on_gradients(group=k)``.
 
 Create a ``ProcessGroupWorld`` at the same point on all ranks. With its ``leave_out``, skip the forward and backward pass while
 ``engine.is_late``.

@@ -2,10 +2,12 @@
 
 The code sees only the part of a gradient that has arrived. The memory would send the rest of a spike in later steps, where
 clipping would then scale the real gradients away. So each tensor's norm at the update is compared with the one that was
-delivered. If they are equal, its memory stays as it is. Otherwise it is multiplied by the larger of two shares:
+delivered. If they are equal, its memory stays as it is. Otherwise it keeps the larger of two shares:
 
-* ``factor / usual factor``, since a factor that the code applies in every step will also apply to the rest when that arrives;
-* ``(last norm / delivered norm) ** 2``, the share of the memory that earlier steps have left, which the code has not discarded.
+* ``(factor / usual factor) ** 2``. A factor that the code applies in every step will also apply to the rest when that arrives.
+  The rest is larger than what has arrived, so the plain factor would leave several steps of a spike.
+* ``(last norm / delivered norm) ** 2``, which estimates the part that comes from earlier steps. Without it, a module that skips
+  every few steps would have no error feedback.
 
 All ranks have the same mean and treat it alike, so this needs no message.
 """
@@ -99,9 +101,10 @@ class Clipping(Carried):
         delivered, used = torch.cat([each, each.norm(dim=1, keepdim=True)], dim=1)
         factors = _ratio(used, delivered)
         self._usual = torch.where(used > 0, factors.clamp(_FALL * self._usual, _RISE * self._usual), self._usual)
-        kept = _ratio(factors, self._usual).maximum(_ratio(self._last_norms, delivered).square())
+        # A sparse message may have little or nothing of a tensor's spike, which then shows only in the whole.
+        earlier = _ratio(self._last_norms, delivered)
+        kept = _ratio(factors, self._usual).maximum(earlier.minimum(earlier[-1])).square()
         self._last_norms = torch.where(used > 0, (kept * delivered).nan_to_num_(0.0, 0.0), self._last_norms)
-        # A sparse message may have nothing of a tensor, which is then treated as the whole is.
         kept = torch.where(delivered == 0, kept[-1], kept)[:-1]
         if kept.min() < 1:
             self.runner.scale_memories(kept.tolist())

@@ -110,6 +110,8 @@ def _first_row(table: Any, name: str) -> int:
     if len(local(table)) == len(table):
         return 0
     if table.device_mesh.ndim > 1:
-        raise RefusalError(f"{name!r} is split along several axes, and the plan would move its row padding_idx; freeze it")
+        raise RefusalError(
+            f"{name!r} is split along several axes, and the plan would move its row padding_idx; freeze it"
+        )
     rank: int = table.device_mesh.get_local_rank()
     return rank * -(-len(table) // int(table.device_mesh.size()))

@@ -180,8 +180,8 @@ def pinned_parameters(module: nn.Module) -> set[str]:
     """Return the names of the trainable parameters that must stay in their memory.
 
     These are the weights of recurrent layers on an accelerator, which cuDNN keeps in a buffer of its own, and parameters that share
-    memory with a frozen parameter, a buffer or another attribute. A captured graph replays with the addresses of its capture, and does
-    not tell them, so all weights on an accelerator stay if one exists.
+    memory with a frozen parameter, a buffer or another attribute. A captured graph replays with the addresses of its capture, and
+    does not tell them, so all weights on an accelerator stay if one exists.
     """
     parameters = dict(module.named_parameters())
     recurrent = {id(p) for layer in module.modules() if isinstance(layer, nn.RNNBase) for p in layer.parameters()}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import warnings
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -60,12 +62,29 @@ def test_overlaps_are_found():
     assert pinned_parameters(module) == {"0.weight", "2.weight_ih_l0", "2.weight_hh_l0"}
 
 
-def test_a_cuda_graph_keeps_the_weights_of_its_device_in_place(monkeypatch):
-    monkeypatch.setattr(torch.cuda, "CUDAGraph", type("CUDAGraph", (), {}))
+@pytest.mark.parametrize(("device", "name"), [("cuda", "CUDAGraph"), ("xpu", "XPUGraph"), ("accelerator", "Graph")])
+def test_a_captured_graph_keeps_the_weights_of_its_device_in_place(device, name, monkeypatch):
+    kind = type(name, (), {})
+    monkeypatch.setattr(torch, device, SimpleNamespace(**{name: kind}), raising=False)
     module = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2, device="meta"))
     assert pinned_parameters(module) == set()
-    _graph = torch.cuda.CUDAGraph()
+    _graph = kind()
     assert pinned_parameters(module) == {"1.weight", "1.bias"}
+
+
+@pytest.mark.slow
+def test_a_graph_is_found_after_the_collector_has_frozen_it(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "CUDAGraph", type("CUDAGraph", (), {}))
+
+    def job(_):
+        module = nn.Linear(2, 2, device="meta")
+        gc.freeze()
+        without = pinned_parameters(module)
+        _graphs = {"step": [torch.cuda.CUDAGraph()]}
+        gc.freeze()
+        return without, pinned_parameters(module)
+
+    assert on_ranks(job, 1) == [(set(), {"weight", "bias"})]
 
 
 def test_a_transposed_tie_is_kept_and_the_synchronized_tensor_counts():

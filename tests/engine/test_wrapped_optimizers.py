@@ -69,7 +69,8 @@ def noise(rank, weights, step):
 
 @pytest.mark.parametrize(("kind", "names"), [(Holder, SHAPES), (Perturbing, SHAPES), (Subclass, "abcd")])
 @pytest.mark.parametrize(
-    "plan", [plans.gossip(outer_step=True), plans.slow_link(sync_every=32, fragments=4, overlap=2, codec=dopt.Identity())]
+    "plan",
+    [plans.gossip(outer_step=True), plans.slow_link(sync_every=32, fragments=4, overlap=2, codec=dopt.Identity())],
 )
 def test_only_the_outermost_step_counts(plan, kind, names):
     # A subclass with a step of its own gets no scaled steps of tables.

@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 import torch
 
-from lightning_dopt import Int8, Sign, Simulation, plans
-from lightning_dopt.compress import DRIVE
+from lightning_dopt import Int8, Link, Sign, Simulation, plans
+from lightning_dopt.compress import DRIVE, Factors, LowRank
 from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -43,7 +43,7 @@ def plan_of(name):
     return method(**often, **OPTIONS.get(name, {}))
 
 
-def simulation(plan, rule=torch.optim.SGD, n=2, rate=0.01, hook=None, afterwards=None):
+def simulation(plan, rule=torch.optim.SGD, n=2, rate=0.01, hook=None, afterwards=None, **options):
     """Replicas of three matrices; ``a`` has the learning rate ``rate``, and ``b`` the hook."""
 
     def optimizer(parameters):
@@ -57,7 +57,7 @@ def simulation(plan, rule=torch.optim.SGD, n=2, rate=0.01, hook=None, afterwards
         if afterwards is not None:
             afterwards(replica["b"])
 
-    return Simulation(plan, n, lambda rank: START, backward, optimizer)
+    return Simulation(plan, n, lambda rank: START, backward, optimizer, **options)
 
 
 def named(name, **options):
@@ -128,13 +128,63 @@ def test_a_hook_that_is_registered_after_the_engine_is_seen():
 def test_masks_that_begin_later_are_warned_of():
     run = simulation(plans.demo()).run(3)
     masking(run.replicas[0]["b"])
-    with pytest.warns(UserWarning, match="^step 8: the gradient of 'b' is masked"):
-        run.run(5)
+    with pytest.warns(UserWarning, match="^step 4: the gradient of 'b' is masked"):
+        run.run(1)
     begun = []
     run = simulation(plans.efficient_adam(), afterwards=lambda p: begun and mask(p)).run(3)
     begun.append(True)
     with pytest.warns(UserWarning, match="^step 64: the gradient of 'b' is masked"):
         run.run(61)
+
+
+def prune(run, keeps):
+    """Set the masked weights to zero, and tell the engines as a driver would."""
+    keeps &= MASK
+    for replica, engine in zip(run.replicas, run.engines, strict=True):
+        replica["b"].data.mul_(MASK)
+        engine.forget_weights({"b"})
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("is_new_hook", [False, True])
+@pytest.mark.parametrize("step", [0, 9, 10, 11, 12])
+@pytest.mark.parametrize(
+    "plan", [plans.adaptive_ddp(), plans.adaptive_ddp().across_machines(2), plans.fast_gossip()], ids=range(3)
+)
+def test_pruned_weights_stay_zero_without_a_warning(plan, step, is_new_hook):
+    keeps = torch.ones_like(MASK)
+
+    def hook(parameter):
+        parameter.register_hook(lambda gradient: gradient * keeps)
+
+    run = simulation(plan, n=4, hook=None if is_new_hook else hook, link=Link(mbit=0.001), step_seconds=1.0).run(step)
+    assert not (step and plan.fits_codec) or isinstance(run.engines[0].codec_fitter.codec, LowRank)
+    prune(run, keeps)
+    for replica in run.replicas * is_new_hook:
+        hook(replica["b"])
+    pruned = run.stacked("b")
+    for _ in range(14):
+        assert not run.run(1).stacked("b")[:, ~MASK].any()
+    assert (run.stacked("b") != pruned)[:, MASK].all()
+
+
+@pytest.mark.parametrize("rows", [[20], [20, 21, 22, 23], range(8, 24)])
+@pytest.mark.parametrize(
+    "codec",
+    [LowRank(4, 1.0), LowRank(4, 1.0, bits=4), LowRank(4, 1.0, transpose=True), Factors(LowRank(4, 1.0), Int8())],
+)
+def test_low_ranks_leave_rows_and_columns_without_a_gradient_still(codec, rows):
+    used = torch.zeros(SHAPE, dtype=torch.bool)
+    used[list(rows), 6:] = True
+    run = simulation(plans.compressed_ddp(codec), torch.optim.Adam, afterwards=lambda p: p.grad.mul_(used)).run(8)
+    assert torch.equal(moved(run, "b"), used)
+
+
+@pytest.mark.parametrize("bits", [4, 32])
+def test_a_warm_start_recovers_from_gradients_of_zero(bits):
+    factors = iter([0.0] * 4 + [1.0] * 4)
+    plan = plans.compressed_ddp(LowRank(4, 1.0, bits=bits))
+    assert moved(simulation(plan, afterwards=lambda p: p.grad.mul_(next(factors))).run(4), "b").float().mean() > 0.9
 
 
 def test_hooks_that_mask_nothing_are_called_once_a_step_and_left_as_they_were():
@@ -221,5 +271,25 @@ def test_with_a_trainer_beside_ddp():
         assert moved_by("efficient_adam", masks=False) == (False, [True] * 8)
         with pytest.raises(ValueError, match=r"^the gradient of 'net.2.weight' is masked, but DRIVE\(\)"):
             moved_by("efficient_adam", masks=True)
+
+    on_ranks(job)
+
+
+@pytest.mark.slow
+def test_an_infinite_weight_is_trained_around_or_refused_by_name():
+    class Forbids(Regressor):
+        def __init__(self):
+            super().__init__()
+            self.net[0].bias.data[0] = -torch.inf
+
+    def job(rank):
+        module = Forbids()
+        trainer("adaptive_ddp", max_steps=4).fit(module, regression())
+        assert module.net[0].bias.isfinite().tolist() == [False] + [True] * 7
+        for strategy in ("slow_link", "fast_gossip"):
+            made = trainer(strategy, max_steps=40)
+            with pytest.raises(ValueError, match=r"^'net.0.bias' has infinite values"):
+                made.fit(Forbids(), regression())
+            assert made.global_step == 0
 
     on_ranks(job)
