@@ -267,19 +267,18 @@ def _rounded_rounds(
     """
     second = []
     if groups:
-        starts = orthonormal_each([group.q for group in groups])
-        first = [group.times(start, rough=True).mT for group, start in zip(groups, starts, strict=True)]
+        for group, q in zip(groups, orthonormal_each([group.q for group in groups]), strict=True):
+            group.q = q
+        first = [group.times(group.q, rough=True).mT for group in groups]
         own = join_stacks(first)
         mean = (yield own) / size
         spans = [each.mT for each in split_stacks(mean, first)]
         shifts = split_stacks(mean - own, first)
-        for group, start, shift, span, basis in zip(
-            groups, starts, shifts, spans, orthonormal_each(spans), strict=True
-        ):
+        for group, shift, span, basis in zip(groups, shifts, spans, orthonormal_each(spans), strict=True):
             # Each rank takes the mean as its own part along Q, which keeps the sum of the residuals.
             # Otherwise they drift apart there, and the rounding errors grow with them.
             group.p = shift.mT
-            group.add_products(room.owns, _within_rows(start, group.q), 1.0, clear=False)
+            group.add_products(room.owns, group.q, 1.0, clear=False)
             second.append(group.transposed_times(basis, rough=True).mT)
             group.p = _within_rows(basis, span)
 

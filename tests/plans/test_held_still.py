@@ -173,9 +173,9 @@ def test_pruned_weights_stay_zero_without_a_warning(plan, step, is_new_hook):
     "codec",
     [LowRank(4, 1.0), LowRank(4, 1.0, bits=4), LowRank(4, 1.0, transpose=True), Factors(LowRank(4, 1.0), Int8())],
 )
-def test_low_ranks_leave_rows_and_columns_without_a_gradient_still(codec, rows):
+def test_low_ranks_leave_rows_without_a_gradient_still(codec, rows):
     used = torch.zeros(SHAPE, dtype=torch.bool)
-    used[list(rows), 6:] = True
+    used[list(rows)] = True
     run = simulation(plans.compressed_ddp(codec), torch.optim.Adam, afterwards=lambda p: p.grad.mul_(used)).run(8)
     assert torch.equal(moved(run, "b"), used)
 

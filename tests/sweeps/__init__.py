@@ -19,7 +19,8 @@ that of the unharmed run six steps earlier.
 In the other lists, strategies run on two ranks, which must end with equal weights and buffers, and must have had the control's
 learning rates. ``LowRank`` runs on one. Whole architectures take two steps at a reduced size. All other entries take twelve
 steps within a small language model, and are resumed under ``slow_link``, ``fast_gossip`` and ``LowRank``. So these runs find
-crashes and wrong updates, and do not measure the final loss.
+crashes and wrong updates. Optimizers also take 120 steps under the three advised names, and must then have three quarters of DDP's
+progress in the loss, less 0.05.
 
 A refusal counts only if the run works after its advice is followed. ``LowRank`` refuses models in which all matrices are frozen
 or computed, as with adapters, ``BaseFinetuning`` or weight normalization. The strategies refuse quantization-aware layers until

@@ -16,3 +16,10 @@ NAMES = [name for name in CASES if name in ALWAYS or name in strided(list(CASES)
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.smoke] * (name in ALWAYS)) for name in NAMES])
 def test_weights_and_states_equal_those_of_gossip_by_hand(name):
     assert Trial(CASES[name]).verdict("gossip") == (WORKS, "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["slow_link", "adaptive_ddp", "fast_gossip"])
+@pytest.mark.parametrize("name", ["timm lookahead_adamw", "timm lookahead_sgd"])
+def test_wrappers_reach_the_loss_of_ddp(name, method):
+    assert lists.trial("optimizers", name).verdict(method) == (WORKS, "")
