@@ -52,6 +52,8 @@ class RankFiles(ParallelStrategy):
     _undo_end: Callable[[], None] | None = None
     _saves_when_stopped = True
     """Whether a run that a signal has stopped brings its last checkpoints up to date."""
+    _last_save = ""
+    """The newest checkpoint of this fit, in words."""
     restart_path: str | None = None
     """A checkpoint that this machine has written for its own restart. It is loaded without ``weights_only``."""
 
@@ -128,6 +130,7 @@ class RankFiles(ParallelStrategy):
         assert self.lightning_module is not None
         mark_unfinished(checkpoint, self.lightning_module)
         self._checkpoints.save(checkpoint, filepath, write, storage_options)
+        self._last_save = f"step {self.lightning_module.trainer.global_step} is saved as {filepath}"
 
     @override
     def load_checkpoint(self, checkpoint_path: Any, **kwargs: Any) -> State:  # type: ignore[override]
@@ -164,6 +167,7 @@ class RankFiles(ParallelStrategy):
         """Start the saves of a fit, and see to it that hooks at its end find the final model."""
         super().on_train_start()
         self.store.begin()
+        self._last_save = ""
         assert self.lightning_module is not None
         self._undo_end = _private.before_train_end(self.lightning_module.trainer, self.finish_training)
 

@@ -7,12 +7,16 @@ Private names of Lightning's loops are in ``_private_loops``.
 from __future__ import annotations
 
 import functools
+import inspect
+import multiprocessing
 import signal
 import sys
+import weakref
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from copy import copy as shallow_copy
 from importlib import import_module
+from multiprocessing.process import BaseProcess
 from typing import Any
 
 import torch.distributed as dist
@@ -20,7 +24,17 @@ from torch import Tensor
 
 from lightning_dopt._utils.patch import patch, patched, wrap
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import PACKAGE, CheckpointConnector, ModelCheckpoint, TrainerFn, TrainerStatus, fabric
+from lightning_dopt.lightning import (
+    PACKAGE,
+    CheckpointConnector,
+    ModelCheckpoint,
+    SIGTERMException,
+    TrainerFn,
+    TrainerStatus,
+    fabric,
+    pytorch,
+)
+from lightning_dopt_command.system import workers
 
 
 def strategy_name(trainer: Any) -> str:
@@ -57,22 +71,64 @@ def replace_sigterm(
 
     Lightning (since 2.5.2) broadcasts a flag on the default group before every batch. That synchronizes ranks that train
     alone, and hides errors. It also broadcasts inside the signal handler, which deadlocks if one rank waits for another when
-    the signal arrives. Older versions have no broadcast; there ``before_batch`` runs at the same place, before a batch is loaded.
+    the signal arrives. Older versions and single ranks have no broadcast; there ``before_batch`` runs at the same place.
     Call this before Lightning registers its handlers, as in ``Strategy.setup``. Returns a function that undoes the change.
     """
     loop, connector = trainer.fit_loop.epoch_loop, trainer._signal_connector
-    name = "_broadcast_sigterm_tensor" if hasattr(loop, "_broadcast_sigterm_tensor") else "advance"
-    usual = getattr(loop, name)
+    undo = ExitStack()
 
-    def advance(*args: Any) -> None:
-        if trainer.world_size > 1:
-            before_batch()
+    def advance(usual: Callable[..., None], *args: Any) -> None:
+        before_batch()
         usual(*args)
 
-    undo = ExitStack()
-    undo.callback(patch(loop, **{name: advance if name == "advance" else _as_function(before_batch)}))
+    if trainer.world_size > 1 and hasattr(loop, "_broadcast_sigterm_tensor"):
+        undo.callback(patch(loop, _broadcast_sigterm_tensor=_as_function(before_batch)))
+    else:
+        wrap(undo, loop, "advance", advance)
+    if is_started_by_fork_or_spawn(trainer):
+        wrap(undo, trainer.fit_loop, "run", functools.partial(_with_exception_hooks, trainer))
     undo.callback(patch(connector, _sigterm_notifier_fn=_as_function(on_signal)))
     return undo.close
+
+
+def _with_exception_hooks(trainer: Any, run: Callable[[], None]) -> None:
+    """Let a forked or spawned rank save after a signal. Lightning calls ``on_exception`` only in the process that waits for it."""
+    try:
+        run()
+    except (SIGTERMException, KeyboardInterrupt) as stop:
+        pytorch.trainer.call._interrupt(trainer, stop)
+        trainer._teardown()
+        # After KeyboardInterrupt the status would be 0, and that process would wait for a result forever.
+        sys.exit(getattr(stop, "code", int(trainer.local_rank == 0)))
+
+
+@functools.cache
+def protect_loader_workers() -> None:
+    """Start the workers of all data loaders of this process as :mod:`lightning_dopt_command.system.workers` describes.
+
+    A loader may be hidden in any iterable or callback, so this acts where its workers start. torchdata's have the same arguments.
+    """
+    if sys.platform == "win32":  # it has no signals for a group
+        return
+    usual = BaseProcess.start
+
+    @functools.wraps(usual)
+    def start(process: Any) -> None:
+        target = getattr(process, "_target", None)
+        names = list(inspect.signature(target).parameters) if getattr(target, "__name__", "") == "_worker_loop" else []
+        if "init_fn" not in names[: len(process._args)]:
+            usual(process)
+            return
+        pipe = multiprocessing.Pipe(duplex=False)
+        place = names.index("init_fn")
+        process._args = list(process._args)
+        process._args[place] = functools.partial(workers.initialize, pipe[0], process._args[place])
+        with workers.signals_held():
+            usual(process)
+        # At Python's exit, multiprocessing calls this directly. A cycle would keep the worker's files open.
+        process._popen.terminate = functools.partial(workers.terminate, weakref.proxy(process._popen), pipe)
+
+    BaseProcess.start = start  # type: ignore[method-assign,assignment]
 
 
 def replace_requeue(
@@ -80,13 +136,13 @@ def replace_requeue(
 ) -> tuple[Callable[[], None], Callable[[], None]]:
     """Let ``on_warning`` take the signal that SLURM sends before the time limit.
 
-    Lightning saves within the signal handler. If saving is collective, that deadlocks or mixes steps, because the signal reaches
+    Lightning saves within the signal handler. That may be in the middle of a step, and deadlocks if the signal reaches
     ranks at different steps. Call this before Lightning registers its handlers. Returns Lightning's own handler, to be called on
     all ranks between two batches, and a function that undoes the change.
     """
     connector = trainer._signal_connector
     usual = getattr(connector, "_slurm_sigusr_handler_fn", None)
-    if usual is None or trainer.world_size == 1:
+    if usual is None:
         return lambda: None, lambda: None
     return lambda: usual(signal.SIGUSR1, None), patch(connector, _slurm_sigusr_handler_fn=_as_function(on_warning))
 

@@ -63,11 +63,11 @@ A machine that is slow or joins late skips some step numbers.
 * **Different loops in one run.** Lightning's ``Trainer`` and these loops can train together if their modules have the same
   names of parameters.
 
-SIGTERM
--------
+SIGTERM and Ctrl-C
+------------------
 
-A rank acknowledges SIGTERM at once with one line. After SIGTERM to any rank, all ranks save after the same step and exit with
-status 143. A handler of your own stays in place, and then nothing is saved for you.
+After either signal to any rank, all ranks save after the same step. They exit with status 143, or raise ``KeyboardInterrupt``
+where Ctrl-C was pressed. A handler of your own stays in place, and then nothing is saved for you.
 
 | loop | saves |
 |---|---|

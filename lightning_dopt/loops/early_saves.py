@@ -10,11 +10,11 @@ from typing import Any
 from lightning_dopt.checkpoints import rank_store, tensors
 from lightning_dopt.comm import SyncError
 from lightning_dopt.comm.reminder import say
-from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.lightning._private import is_lost_connection
 from lightning_dopt.loops.saving import INTERRUPTED, State
 from lightning_dopt.loops.state import RunState
 from lightning_dopt.processes import failure, rendezvous
+from lightning_dopt.processes.stop_signal import tell_stop
 
 AT_SIGNAL = "sigterm.ckpt"
 """The name of the checkpoint after SIGTERM, if the loop has not said where it resumes from. It lies next to the last one."""
@@ -52,18 +52,15 @@ class EarlySaves:
         self._run.save_at_signal = None
         self._default_at_signal = None
 
-    def after_signal(self) -> None:
-        """Save the run, or warn that the loop has not said where. Collective."""
+    def after_signal(self, askers: list[int]) -> None:
+        """Save the run, and tell each machine where, and which ranks got the signal. Collective."""
         run = self._run
         save = run.save_at_signal or self._default_at_signal
-        if save is None:
-            rank_zero_warn(
-                f"SIGTERM: stopped after {run.step} steps without a checkpoint; run.resume(path) before the loop says "
-                "where to save"
-            )
-            return
-        path = save()
-        rank_zero_info(f"SIGTERM: stopped after {run.step} steps, and saved {path}")
+        outcome = "there is no checkpoint; run.resume(path) before the loop says where to save"
+        if save is not None:
+            outcome = f"it is saved as {save()}"
+        if _is_first_of_machine():
+            tell_stop(run.step, askers, outcome)
 
     def after_error(self, error: BaseException) -> None:
         """If other machines are lost, save the first replica of this one, under a name that replaces no complete checkpoint."""
@@ -73,7 +70,7 @@ class EarlySaves:
             return
         if run.save_alone is None or not run.link.has_fixed_ranks or failure.may_spoil_weights(run.plan):
             return
-        if os.environ.get("LOCAL_RANK", "0") != "0":
+        if not _is_first_of_machine():
             return
         with rank_store.warns_on_error("this replica cannot be saved"), run.consensus.own():
             path = run.save_alone(f"interrupted-rank{run.global_rank}")
@@ -84,3 +81,7 @@ class EarlySaves:
 def _save_at(path: Any, save: Callable[[Any], None]) -> Any:
     save(path)
     return path
+
+
+def _is_first_of_machine() -> bool:
+    return os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")) == "0"

@@ -83,7 +83,6 @@ class RelayedRun(Run):
     def _begin_pauses(self) -> None:
         self._pauses = pauses.Pauses(self._fit, self.global_rank, self.world_size, self.step, self.timeout)
         self._hooks.callback(self._pauses.close)
-        self._signal.note_interrupts()
         self._report()
         if self.save_at_signal is None:
             rank_zero_warn(

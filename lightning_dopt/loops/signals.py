@@ -1,4 +1,4 @@
-"""SIGTERM in a loop of the user's: all ranks find the same step to save and stop after."""
+"""SIGTERM and Ctrl-C in a loop of the user's: all ranks find the same step to save and stop after."""
 
 from __future__ import annotations
 
@@ -8,17 +8,14 @@ import threading
 from datetime import timedelta
 from typing import Any
 
-from lightning_dopt.comm.reminder import say
+from lightning_dopt.lightning import _private
 from lightning_dopt.processes.acknowledge import Acknowledgment
 from lightning_dopt.processes.stop_signal import INTERRUPTED, TERMINATED
 from lightning_dopt.processes.stop_step import StepAgreement
 
-STATUS = 128 + signal.SIGTERM
-"""The status of the process, as if the signal had ended it."""
-
 
 class StopStep(StepAgreement):
-    """Notes SIGTERM, unless the user handles it, and agrees with the other ranks on a step.
+    """Notes SIGTERM and the first Ctrl-C, unless the user handles them, and agrees with the other ranks on a step.
 
     Args:
         store: Key-value store of all ranks, with keys of this run only.
@@ -35,24 +32,25 @@ class StopStep(StepAgreement):
         """Whether that signal was Ctrl-C."""
         self._process = os.getpid()
         self._acknowledgment = Acknowledgment({})
-        earlier = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
-        # The handler of a run that was never closed must not pass for one of the user's.
-        if isinstance(earlier, StopStep):
-            earlier.close()
+        _private.protect_loader_workers()
+        # The handlers of a run that was never closed must not pass for the user's.
+        for number in (signal.SIGTERM, signal.SIGINT):
+            if isinstance(earlier := getattr(signal.getsignal(number), "__self__", None), StopStep):
+                earlier.close()
+        lines: dict[int, str] = {}
         if _may_set_handlers() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-            self._acknowledgment = Acknowledgment({signal.SIGTERM: f"[rank {rank}] {TERMINATED}"})
+            lines[signal.SIGTERM] = f"[rank {rank}] {TERMINATED}"
             signal.signal(signal.SIGTERM, self._on_signal)
-
-    def note_interrupts(self) -> None:
-        """Treat the first Ctrl-C as SIGTERM, unless the user handles it."""
         if _may_set_handlers() and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            lines[signal.SIGINT] = INTERRUPTED
             signal.signal(signal.SIGINT, self._on_interrupt)
+        self._acknowledgment = Acknowledgment(lines)
 
     def _on_interrupt(self, number: int, frame: object) -> None:
         if self.is_interrupted or os.getpid() != self._process:
             raise KeyboardInterrupt
         self.noted = self.is_interrupted = True
-        say(INTERRUPTED)
+        self._acknowledgment.tell(number)
 
     def close(self) -> None:
         """Let the signal end the process again."""

@@ -6,7 +6,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import Any, NoReturn
 
 from lightning_dopt.comm.reminder import say
 from lightning_dopt.lightning import SIGTERMException, _private
@@ -23,8 +23,15 @@ ANSWER_SECONDS = 10.0
 """Seconds for which a rank waits until the threads of all others have offered a step to stop after."""
 ONCE = 60.0
 """Seconds after a save for a requeue during which a late warning of this rank counts as the same one."""
-INTERRUPTED = "\nAll ranks stop after the same step. Ctrl-C again stops at once."
+INTERRUPTED = "\nTraining stops within a few steps, and saves first if it can. Ctrl-C again stops at once."
 TERMINATED = "SIGTERM received: training stops within a few steps, and saves first if it can."
+STATUS = 128 + signal.SIGTERM
+"""The exit status of a stopped run, as if the signal had ended it."""
+
+
+def tell_stop(step: int, askers: Collection[int], outcome: str) -> None:
+    """Print when a run has stopped, which ranks got the signal, and what was saved."""
+    say(f"Stopped at step {step} by a signal to rank(s) {', '.join(map(str, askers))}; {outcome}")
 
 
 class StopSignal:
@@ -35,6 +42,7 @@ class StopSignal:
     replicas saved by a callback are of the same step; a second Ctrl-C stops a rank at once. After SLURM's warning (``#SBATCH
     --signal=SIGUSR1@90``) all save and rank 0 requeues the job, as Lightning does within the signal handler.
 
+    A single rank stops before its next batch, and after SIGTERM also within a validation.
     Ranks without a common step stop alone, :data:`PATIENCE` seconds after their signal. So does a rank that the others can do
     without, unless rank 0 has a signal too.
 
@@ -67,7 +75,7 @@ class StopSignal:
         lines: dict[int, str] = {signal.SIGTERM: TERMINATED}
         may_set_handler = threading.current_thread() is threading.main_thread()
         has_custom_handler = signal.getsignal(signal.SIGINT) is not signal.default_int_handler
-        if trainer.world_size > 1 and may_set_handler and not has_custom_handler:
+        if may_set_handler and not has_custom_handler:
             signal.signal(signal.SIGINT, self._on_interrupt)
             lines[signal.SIGINT] = INTERRUPTED
         if trainer.local_rank != 0:
@@ -172,19 +180,32 @@ class StopSignal:
             KeyboardInterrupt: the ranks stop, and Ctrl-C was pressed on this one.
             SyncError: another rank does not answer after a signal.
         """
-        if self.requeues and self._alone():
+        is_single = self.trainer.world_size == 1
+        if self.requeues and (is_single or self._alone()):
             self.requeue()
         if self._save is not None and self._save.is_due(self._step()):
             self.requeue()
             self._save.begin_again()
-        self.agreed = self._stop is not None and self._stop.is_due(self._step())
-        if not (self.agreed or self._gives_up()):
+        if is_single:
+            self.agreed = self._signaled_at is not None
+        else:
+            self.agreed = self._stop is not None and self._stop.is_due(self._step())
+        if self.agreed or self._gives_up():
+            self.stop()
+        if not is_single:
             self._proceed()
-            return
+
+    def stop(self) -> NoReturn:
+        """Raise the exception for this rank's signal."""
         if self._interrupted:
             raise KeyboardInterrupt
         _private.received_sigterm(self.trainer)
-        raise SIGTERMException
+        raise SIGTERMException from None
+
+    @property
+    def askers(self) -> list[int]:
+        """The ranks whose signal has stopped this one."""
+        return [self.trainer.global_rank] if self._stop is None else self._stop.askers
 
     def _gives_up(self) -> bool:
         """Whether this rank stops alone."""

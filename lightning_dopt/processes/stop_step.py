@@ -59,6 +59,8 @@ class StepAgreement:
         """The last step after which this rank has asked whether to stop."""
         self.has_offered = False
         self._agreed: int | None = None
+        self.askers = [rank]
+        """The ranks that have asked to stop, once the step is agreed."""
 
     def begin_again(self) -> None:
         """Prepare a further agreement. All ranks call this after the step that they have agreed on."""
@@ -78,7 +80,7 @@ class StepAgreement:
             # The thread may have seen the request of an agreement that has ended since.
             if not self.has_offered and key == self._key:
                 self.has_offered = True
-                self._store.set(f"{key}/{self._rank}", str(self._passed + 1))
+                self._store.set(f"{key}/{self._rank}", f"{self._passed + 1} {self._wants_to_stop():d}")
                 self._store.set(key, "")
 
     def is_due(self, steps: int) -> bool:
@@ -102,18 +104,20 @@ class StepAgreement:
 
     def _largest_offer(self) -> int:
         lost = () if self._lost is None else self._lost()
-        keys = [f"{self._key}/{rank}" for rank in range(self._size) if rank not in lost]
+        keys = {rank: f"{self._key}/{rank}" for rank in range(self._size) if rank not in lost}
         began = time.monotonic()
-        while not self._store.check(keys):  # a blocking read would keep other threads from the store
+        while not self._store.check(list(keys.values())):  # a blocking read would keep other threads from the store
             if limits.idle_since(began) <= self._patience:
                 time.sleep(0.05)
             elif self._lost is not None:
-                keys = [key for key in keys if self._store.check([key])]
+                keys = {rank: key for rank, key in keys.items() if self._store.check([key])}
             else:
                 raise SyncError(
                     f"rank {self._rank} stops after SIGTERM or for a checkpoint, but other ranks do not answer; nothing is saved"
                 )
-        largest = max(int(self._store.get(key)) for key in keys)
+        offers = {rank: self._store.get(key).split() for rank, key in keys.items()}
+        self.askers = [rank for rank, (_, asks) in offers.items() if int(asks)]
+        largest = max(int(step) for step, _ in offers.values())
         if self._lost is None:
             return largest
         # Ranks may have missed different offers, so the first result counts for all.

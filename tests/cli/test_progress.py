@@ -27,7 +27,6 @@ from lightning_dopt.export import export_checkpoint
 from tests.support.forked import Forked, run
 from tests.support.status import samples_of
 from tests.support.trainer_tools import trainer
-from tests.support.versions import AFTER_SIGTERM
 
 DOPT = [sys.executable, "-m", "lightning_dopt.cli"]
 FIT = f"fit --model {__name__}.Task --trainer.accelerator cpu --trainer.logger CSVLogger --trainer.logger.save_dir logs"
@@ -107,7 +106,7 @@ def test_a_log_file_has_lines_and_the_end_of_the_run(tmp_path):
 @pytest.mark.parametrize(
     ("do", "status", "how", "saved"),
     [
-        ("SIGTERM", AFTER_SIGTERM, "Stopped by SIGTERM at step 6 of 12", "saved/last.ckpt"),
+        ("SIGTERM", 143, "Stopped by SIGTERM at step 6 of 12", "saved/last.ckpt"),
         ("SIGINT", 1, "Stopped by Ctrl-C at step 5 of 12", "saved/last.ckpt (of step 4)"),
         ("fail", 1, "Failed with RuntimeError at step 5 of 12", "saved/last.ckpt (of step 4)"),
     ],

@@ -49,7 +49,6 @@ from tests.support.failing_ranks import SOON, fit, only_line, run
 from tests.support.forked import Forked
 from tests.support.ports import free_port
 from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
-from tests.support.versions import AFTER_SIGTERM
 
 # ---------------------------------------------------------------------- a rank that fails
 
@@ -199,7 +198,7 @@ def test_sigterm_stops_all_at_the_same_step(tmp_path: Path, late: bool) -> None:
             process.terminate()
         (tmp_path / "signaled").mkdir()
         ended = processes.join(SOON)
-    assert [e.code for e in ended.values()] == [AFTER_SIGTERM, 0]
+    assert [e.code for e in ended.values()] == [143, 0]
     steps = {torch.load(p, weights_only=False)["global_step"] for p in tmp_path.rglob("*") if p.is_file()}
     assert len(steps) == 1
     assert steps <= set(range(8, 13))  # with overlap, rank 0 may be a round ahead
@@ -245,14 +244,14 @@ def test_sigterm_to_rank_0_alone_stops_all(status: int, monkeypatch: pytest.Monk
     """With the status of each version of Lightning, which kills rank 0 if a child of it has any but 0."""
     monkeypatch.setattr(SIGTERMException, "__init__", lambda self: SystemExit.__init__(self, status))
     ended = run(fit(Troubled(terminate, 0, 5), plans.local_sgd(4), 3), 3)
-    assert [ended[rank].code for rank in range(3)] == [status, 0, 0]
+    assert [ended[rank].code for rank in range(3)] == [143, 0, 0]
     assert not any(e.errors for e in ended.values())
 
 
 @pytest.mark.slow
 def test_sigterm_to_the_only_rank(tmp_path: Path) -> None:
     ended = run(fit(Troubled(terminate, 0, 5), Plan(), 1, callbacks=[OnExceptionCheckpoint(str(tmp_path))]), 1)
-    assert ended[0].code == AFTER_SIGTERM
+    assert ended[0].code == 143
     assert [torch.load(p, weights_only=False)["global_step"] for p in tmp_path.glob("*.ckpt")] == [6]
 
 

@@ -6,7 +6,6 @@ import re
 from importlib import metadata
 
 import pytest
-from lightning.pytorch.utilities.exceptions import SIGTERMException
 from packaging.version import Version
 
 _WITH_SHARDS = re.compile(r"\[(.*\W)?(shards|sharded|ShardedStrategy)\b")
@@ -29,8 +28,6 @@ SHARDS = needs_torch("2.9", "ShardedStrategy")
 RESUMES = needs("lightning", "2.5", "resuming its own strategies without repeating a batch")
 QUANTIZES = needs("transformers", "4.53", "quantizing on a CPU")
 SPLIT_MODELS = needs("transformers", "5", "cutting its models into stages or segments")
-AFTER_SIGTERM = SIGTERMException().code or 0
-"""The exit status of the first rank: 0 up to Lightning 2.6, and 143 later."""
 
 
 def mark_shards(items: list[pytest.Item]) -> None:

@@ -32,7 +32,7 @@ from lightning_dopt.lightning import (
 )
 from lightning_dopt.processes import devices, failure, rendezvous
 from lightning_dopt.processes.hangs import Hangs
-from lightning_dopt.processes.stop_signal import StopSignal
+from lightning_dopt.processes.stop_signal import STATUS, StopSignal, tell_stop
 from lightning_dopt.processes.stop_step import store_of_run
 from lightning_dopt.processes.watch import Watch
 from lightning_dopt.strategies.base import _private_ddp, ddp_options
@@ -236,6 +236,7 @@ class BaseStrategy(RankFiles):
         self.note_folders(self._trainer)
         if self._trainer.state.fn != TrainerFn.FITTING:
             return
+        _private.protect_loader_workers()
         self._own_states = {}
         self._remove_ddp_methods = _private_ddp.offer_methods(self._trainer.lightning_module)
         outside.begin()
@@ -465,16 +466,23 @@ class BaseStrategy(RankFiles):
 
     @override
     def on_exception(self, exception: BaseException) -> None:
-        """Note the error for other ranks, unless all have agreed to stop."""
+        """Note the error for other ranks, unless all have agreed to stop. Report a stop by a line and the exit status."""
         _private_ddp.explain(exception, self.lightning_module)
         hosting.current().failed(self, exception)
         agreed_to_stop = self._signal is not None and self._signal.agreed
         if self._watch is not None and not agreed_to_stop:
             self._watch.failed(exception, self._step)
-        if agreed_to_stop and self.local_rank > 0 and isinstance(exception, SIGTERMException):
-            # After Lightning 2.6 the status is 143, for which launchers would end the first rank while that still saves.
-            exception.code = 0
+        if isinstance(exception, SIGTERMException):
+            # One rank speaks for the machine. For a failure of any other, launchers would end the first while that still saves.
+            exception.code = 0 if self.local_rank else STATUS
         super().on_exception(exception)
+        if (
+            self._signal is not None
+            and self.local_rank == 0
+            and isinstance(exception, SIGTERMException | KeyboardInterrupt)
+        ):
+            outcome = self._last_save or "this fit has written no checkpoint"
+            tell_stop(self._trainer.global_step, self._signal.askers, outcome)
         if self.log_rows is not None:
             self.log_rows.on_exception()
 

@@ -29,7 +29,6 @@ from lightning_dopt.lightning import (
     CheckpointIO,
     ClusterEnvironment,
     Precision,
-    SIGTERMException,
     Trainer,
     TrainerFn,
     _private,
@@ -363,8 +362,7 @@ class AtSite(BaseStrategy):
         except StoppedError:
             assert self._signal is not None
             self._signal.agreed = True
-            _private.received_sigterm(self._trainer)
-            raise SIGTERMException from None
+            self._signal.stop()
         self._is_in_round = False
         return result
 

@@ -127,8 +127,10 @@ class Workers:
             if status is None:
                 continue
             del self.processes[number]
-            if status in (0, 128 + signal.SIGTERM):  # after Lightning 2.6, a worker that leaves has the latter
+            if status == 0:
                 self.finished.add(number)
+            elif status == 128 + signal.SIGTERM:
+                self.log(f"worker {number} was stopped, and has left the run")
             elif self.finished and not self.processes:
                 self.log(f"worker {number} ended {_how(status)} after all others had finished")
             elif self.restarts[number] >= self.max_restarts:
