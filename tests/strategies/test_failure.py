@@ -198,7 +198,7 @@ def test_sigterm_stops_all_at_the_same_step(tmp_path: Path, late: bool) -> None:
             process.terminate()
         (tmp_path / "signaled").mkdir()
         ended = processes.join(SOON)
-    assert [e.code for e in ended.values()] == [143, 0]
+    assert [ended[rank].code for rank in range(2)] == [143, 0]
     steps = {torch.load(p, weights_only=False)["global_step"] for p in tmp_path.rglob("*") if p.is_file()}
     assert len(steps) == 1
     assert steps <= set(range(8, 13))  # with overlap, rank 0 may be a round ahead

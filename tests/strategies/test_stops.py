@@ -118,7 +118,7 @@ def test_a_plain_loop_saves(ranks: int, number: int, tmp_path: Path) -> None:
 
     with Processes(job, ranks, environment=two_nodes) as processes:
         ended = processes.join(LIMIT)
-    assert [each.code for each in ended.values()] == [143] * (ranks - 1) + [status_of(number)]
+    assert [ended[rank].code for rank in range(ranks)] == [143] * (ranks - 1) + [status_of(number)]
     step = torch.load(tmp_path / "last.ckpt")["lightning_dopt"]["step"]
     assert step >= 5
     for node in ended.values():

@@ -607,7 +607,7 @@ def test_sigterm_leaves_a_whole_checkpoint(tmp_path: Path) -> None:
 
     with Processes(job, 2) as processes:
         ended = processes.join(20.0)
-    assert [e.code for e in ended.values()] == [0, 0], ended
+    assert [ended[rank].code for rank in range(2)] == [143, 0], ended
     saved = torch.load(next(tmp_path.glob("*.ckpt")), weights_only=False)
     assert 4 <= saved["global_step"] <= 6
     assert not any(value.isnan().any() for value in saved["state_dict"].values())
