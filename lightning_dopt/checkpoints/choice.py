@@ -32,7 +32,7 @@ class CheckpointChoice:
         """Return the value that Lightning takes for ``ckpt_path``. The ranks are not connected yet."""
         self._wanted = wanted
         if wanted == "last":
-            return last.last_at_address(trainer) or wanted
+            return last.unknown_to_lightning(trainer) or wanted
         if wanted == "hpc" and self._store.ranks.global_rank != 0 and trainer.state.fn == TrainerFn.FITTING:
             # Only the first node is sure to have the file.
             return None

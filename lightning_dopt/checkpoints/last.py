@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from fsspec.core import url_to_fs
@@ -24,12 +26,40 @@ class _LastReport(NamedTuple):
     node: str
 
 
-def last_at_address(trainer: Any) -> str | None:
-    """The newest last checkpoint, if a callback saves to an fsspec address; Lightning would look on the local disk."""
+REQUEUED = "requeued.json"
+"""The note in a callback's folder that names the checkpoint of this run's last requeue, with its time.
+
+Lightning writes that checkpoint into ``default_root_dir``, where other experiments have theirs under like names.
+"""
+
+
+def note_requeue(trainer: Any, path: str) -> None:
+    """Let ``"last"`` find the checkpoint that SLURM's warning has caused."""
+    note = json.dumps([path, _modified(path)]).encode()
+    for _, folder in _savers(trainer):
+        whole_files.touch(os.path.join(folder, REQUEUED), note)
+
+
+def _requeued(folder: str) -> list[str]:
+    """Return the checkpoint that a folder's note names, unless it has been replaced since."""
+    note = os.path.join(folder, REQUEUED)
+    if not whole_files.exists(note):
+        return []
+    with suppress(ValueError):  # a kill may have cut it short
+        fs, inner = addresses.uncached(note)
+        path, modified = json.loads(fs.cat_file(inner))
+        if _modified(path) == modified:
+            return [path]
+    return []
+
+
+def unknown_to_lightning(trainer: Any) -> str | None:
+    """Return the newest last checkpoint, if Lightning would miss some: those of a requeue, or at an fsspec address."""
     savers = _savers(trainer)
-    if all(whole_files.is_local(folder) for _, folder in savers):
+    found = [path for _, folder in savers for path in _requeued(folder)]
+    if not found and all(whole_files.is_local(folder) for _, folder in savers):
         return None
-    found = _saved_on_exception(trainer)
+    found += _saved_on_exception(trainer)
     for saver, folder in savers:
         # The listing of a bucket may lag, so the usual name is tried in any case.
         names = {saver.CHECKPOINT_NAME_LAST + saver.FILE_EXTENSION, *whole_files.names(folder)}

@@ -335,11 +335,11 @@ def exists(path: str | os.PathLike[str]) -> bool:
     return addresses.info(path) is not None
 
 
-def touch(path: str) -> None:
-    """Create an empty file at a path or address, with its folder."""
+def touch(path: str, content: bytes = b"") -> None:
+    """Create a small file at a path or address, with its folder."""
     fs, inner = addresses.uncached(path)
     fs.makedirs(inner.rpartition("/")[0], exist_ok=True)
-    fs.pipe_file(inner, b"")
+    fs.pipe_file(inner, content)
 
 
 @refusing_os_errors()

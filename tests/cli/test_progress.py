@@ -107,7 +107,7 @@ def test_a_log_file_has_lines_and_the_end_of_the_run(tmp_path):
     ("do", "status", "how", "saved"),
     [
         ("SIGTERM", 143, "Stopped by SIGTERM at step 6 of 12", "saved/last.ckpt"),
-        ("SIGINT", 1, "Stopped by Ctrl-C at step 5 of 12", "saved/last.ckpt (of step 4)"),
+        ("SIGINT", 1, "Stopped by Ctrl-C at step 6 of 12", "saved/last.ckpt"),
         ("fail", 1, "Failed with RuntimeError at step 5 of 12", "saved/last.ckpt (of step 4)"),
     ],
 )

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 import torch
 from lightning.pytorch import Callback
-from lightning.pytorch.callbacks import OnExceptionCheckpoint
+from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
+from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch import Tensor, nn
@@ -179,3 +180,43 @@ def test_a_rank_is_warned_while_another_waits_to_validate(
     assert on_ranks(job) == [(24, 24)] * 2
     assert (tmp_path / "requeued").read_text().splitlines() == ["requeue 7"]
     assert len(list(tmp_path.glob("hpc_ckpt_1.ckpt.replicas/*/*.replica"))) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("ranks", "in_background"), [(1, False), (2, False), (2, True)])
+def test_last_is_the_newest_checkpoint_of_this_run(ranks: int, in_background: bool, scontrol: Path) -> None:
+    class Start(Regressor):
+        def on_train_start(self) -> None:
+            self.first_step = self.global_step
+
+    class Requeued(Callback):
+        def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+            if trainer.global_step == 5:
+                os.kill(os.getpid(), signal.SIGUSR1)
+
+    def job(rank: int) -> None:
+        as_slurm_starts(rank, scontrol)
+        os.environ.update(SLURM_NTASKS=str(ranks), SLURM_NTASKS_PER_NODE=str(ranks))
+
+        def first_step(name: str, steps: int, every: int, *callbacks: Callback) -> int:
+            saver = ModelCheckpoint(scontrol / name, save_last=True, save_top_k=0, every_n_train_steps=every)
+            saver.on_train_end = lambda *_: None  # type: ignore[method-assign]  # as if the job was killed
+            plugins = [Here(), AsyncCheckpointIO()] if in_background else [Here()]
+            options = {"plugins": plugins, "default_root_dir": scontrol, "callbacks": [saver, *callbacks]}
+            made = trainer(CompressedDDPStrategy(), ranks, max_steps=steps, **options)
+            module = Start()
+            made.fit(module, regression(256), ckpt_path="last")
+            made.strategy.barrier()
+            return module.first_step
+
+        assert first_step("a", 7, 4, Requeued()) == 0
+        assert first_step("another experiment", 1, 100) == 0
+        assert first_step("a", 9, 4) == 6, "the requeue is newer than last.ckpt"
+        assert first_step("a", 9, 100) == 8, "last.ckpt is newer"
+
+        assert first_step("b", 7, 100, Requeued()) == 0
+        assert first_step("b", 7, 100) == 6, "there is no last.ckpt"
+        os.utime(scontrol / "hpc_ckpt_2.ckpt", (0, 0))
+        assert first_step("b", 1, 100) == 0, "another file has taken the name"
+
+    on_ranks(job, ranks, timeout=120.0)

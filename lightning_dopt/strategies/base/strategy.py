@@ -17,7 +17,9 @@ from typing_extensions import Self, override
 
 from lightning_dopt._utils.checks import check_duration, check_flag
 from lightning_dopt._utils.patch import ignore, patched
+from lightning_dopt.checkpoints import last
 from lightning_dopt.checkpoints.rank_files import RankFiles
+from lightning_dopt.checkpoints.rank_store import warns_on_error
 from lightning_dopt.comm import direct, groups, hosting, outside, plain, single
 from lightning_dopt.comm.contributors import default_store
 from lightning_dopt.comm.ledger import Ledger
@@ -490,6 +492,17 @@ class BaseStrategy(RankFiles):
         """Average the weights that optimizers keep, before the mean of all replicas is left in the module. Collective."""
         if self.driver is not None and self.world_size > 1:
             self._own_states = self.driver.engine.run(self.driver.copies.unite(self.driver.engine))
+
+    @override
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        """Write a checkpoint. ``"last"`` also finds that of a requeue."""
+        super().save_checkpoint(checkpoint, filepath, storage_options)
+        if self._signal is not None and self._signal.saving:
+            # SLURM may end the job as soon as this returns.
+            self.store.wait()
+            if self.is_global_zero:
+                with warns_on_error(f"ckpt_path='last' will not find {filepath}"):
+                    last.note_requeue(self._trainer, str(filepath))
 
     @override
     def load_checkpoint(self, checkpoint_path: Any, **kwargs: Any) -> dict[str, Any]:  # type: ignore[override]
