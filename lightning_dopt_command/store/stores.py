@@ -8,6 +8,8 @@ import errno
 import os
 import re
 import time
+import urllib.error
+import urllib.request
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
@@ -33,6 +35,8 @@ SLOW_UPLOAD = 16 << 10
 _NEVER = timedelta(days=365)  # obstore has no value that turns a timeout off
 _DENIED = re.compile(r"AccessDenied|ExpiredToken|InvalidToken|TokenRefreshRequired|AuthorizationHeaderMalformed")
 """Codes of wrong keys that come with another status than 401 or 403."""
+_REDIRECTED = re.compile(r"performing \w+ (https?://\S+) .*redirect without LOCATION")
+"""How ``obstore`` reports S3's answer for a bucket in another region, with the address of the request."""
 
 
 class RefusedError(OSError, Refusal):
@@ -314,6 +318,7 @@ class BucketStore(Store):
         self._connected = time.monotonic()
         found = settings(self.url, self._options)
         self._from_profile = found.from_profile
+        self._proxy = found.client.get("proxy_url")
         self._has_own_timeout = "timeout" in found.client
         # The default is 30 s for a whole request. The clock of read_timeout also runs while a healthy upload is sent.
         reading = {"timeout": _NEVER, "read_timeout": timedelta(seconds=STALL)}
@@ -412,6 +417,9 @@ class BucketStore(Store):
         except (FileNotFoundError, errors.NotFoundError) as error:
             raise RefusedError(f"{self.url}: the bucket is not found; does it exist? ({_line(error)})") from error
         except errors.BaseError as error:
+            if redirected := _REDIRECTED.search(str(error)):
+                region = self._region(redirected[1])
+                raise RefusedError(f"{self.url}: the bucket is in another region; set AWS_REGION={region}") from error
             denied = isinstance(error, errors.PermissionDeniedError | errors.UnauthenticatedError)
             if not (denied or _DENIED.search(str(error))):
                 raise as_refusal(OSError(_line(error))) from error
@@ -422,6 +430,20 @@ class BucketStore(Store):
             if "TimeTooSkewed" in str(error):
                 advice = "check this machine's clock"
             raise RefusedError(f"{self.url}: access is denied; {advice} ({_line(error)})") from error
+
+    def _region(self, address: str) -> str:
+        """Repeat a request without keys. S3 names the region in a header, which ``obstore`` does not pass on."""
+        proxies = {"http": self._proxy, "https": self._proxy} if self._proxy else None
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler(proxies))
+        unknown = "<its region>"
+        try:
+            opener.open(urllib.request.Request(address, method="HEAD"), timeout=STALL).close()
+        except urllib.error.HTTPError as answer:
+            with answer:
+                return answer.headers.get("x-amz-bucket-region", unknown)
+        except OSError:
+            pass
+        return unknown
 
 
 def _line(error: BaseException) -> str:

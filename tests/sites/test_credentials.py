@@ -34,11 +34,12 @@ class Mock(BaseHTTPRequestHandler):
         self.server.seen.append((self.path, *(signed.groups() if signed else ())))
         status, body = self.server.answer(self)
         self.send_response(status)
+        self.send_header("x-amz-bucket-region", "eu-west-1")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
 
-    do_GET = do_PUT = do_POST = answer  # noqa: N815
+    do_GET = do_PUT = do_POST = do_HEAD = answer  # noqa: N815
 
     def log_message(self, *_):
         pass
@@ -86,6 +87,14 @@ def test_errors_have_the_code_of_the_store_in_one_line(server, status, code):
     assert isinstance(failure, RefusedError) == (status != 503)
     assert code in str(failure)
     assert "\n" not in str(failure)
+
+
+@pytest.mark.slow
+def test_a_bucket_in_another_region_is_refused_with_its_region(server):
+    server.answer = lambda _: error(301, "PermanentRedirect")
+    failure = get(s3.options(server.server_port))
+    assert isinstance(failure, RefusedError)
+    assert "AWS_REGION=eu-west-1" in str(failure)
 
 
 @pytest.mark.slow
