@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import re
+from contextlib import suppress
 from typing import Any
 
 from jsonargparse import Namespace
+from typing_extensions import override
 
+from lightning_dopt.checkpoints import whole_files
+from lightning_dopt.lightning import Callback, LightningModule
+from lightning_dopt.strategies import ElasticStrategy
+from lightning_dopt.strategies.sites.strategy import AtSite
 from lightning_dopt_command.errors import BadInputError
+from lightning_dopt_command.system import files
 
 _KEY = "experiment_name"
 
@@ -55,3 +63,31 @@ def _renamed(folder: str, name: str) -> str:
     if re.fullmatch(r"runs/[^/]+/checkpoints", folder):
         return f"runs/{name}/checkpoints"
     return f"{folder.rstrip('/')}/{name}"
+
+
+class FolderLock(Callback):
+    """Keeps a second fit out of the folder of a recipe's checkpoint, until :meth:`close` or the end of this process."""
+
+    _descriptor: int | None = None
+
+    @override
+    def setup(self, trainer: Any, pl_module: LightningModule, stage: str) -> None:
+        """Take the lock on rank 0, or refuse on all ranks."""
+        homes = [each.dirpath for each in trainer.callbacks if getattr(each, "is_home_of_restarts", False)]
+        # Sites and elastic workers of one run each have a rank 0, and may share a folder.
+        if not homes or isinstance(trainer.strategy, AtSite | ElasticStrategy) or trainer.fast_dev_run:
+            return
+        is_taken = False
+        if trainer.is_global_zero and whole_files.is_local(homes[0]):
+            # Some network disks have no locks, and a folder that cannot be written is refused later.
+            with suppress(OSError):
+                os.makedirs(homes[0], exist_ok=True)
+                self._descriptor = os.open(os.path.join(homes[0], ".lock"), os.O_RDWR | os.O_CREAT, 0o666)
+                is_taken = not files.lock(self._descriptor, is_inherited=False)
+        if trainer.strategy.broadcast(is_taken):
+            raise BadInputError(f"another run is training in {homes[0]}; give this one a different --name")
+
+    def close(self) -> None:
+        """Release the lock."""
+        if self._descriptor is not None:
+            os.close(self._descriptor)

@@ -6,7 +6,7 @@ import os
 import sys
 import zipfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -37,8 +37,10 @@ from lightning_dopt.lightning import (
     StrategyRegistry,
     TorchCheckpointIO,
     Trainer,
+    _private,
 )
 from lightning_dopt.processes import launcher
+from lightning_dopt.processes.stop_signal import set_status
 from lightning_dopt.strategies import NAMES, WITHOUT_PLAN
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.checks import refuse_hosted_run
@@ -217,10 +219,14 @@ class DoptCLI(LightningCLI):
             *self._reporting(),
             outcome,
         ]
+        _private.protect_loader_workers()  # a recipe also saves after SIGTERM under Lightning's own strategies
+        lock = experiment.FolderLock()
+        trainer.callbacks.insert(0, lock)
         try:
-            with advice_as_options(trainer.strategy):
+            with closing(lock), advice_as_options(trainer.strategy):
                 trainer.fit(**kwargs)
         except BaseException as error:
+            set_status(error, trainer.local_rank)
             outcome.interrupted(trainer, error)
             if isinstance(error, MisconfigurationException) and is_of_recipe(self.model):  # an option is at fault
                 raise BadInputError(one_line(str(error))) from error

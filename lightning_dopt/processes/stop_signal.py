@@ -31,7 +31,14 @@ STATUS = 128 + signal.SIGTERM
 
 def tell_stop(step: int, askers: Collection[int], outcome: str) -> None:
     """Print when a run has stopped, which ranks got the signal, and what was saved."""
-    say(f"Stopped at step {step} by a signal to rank(s) {', '.join(map(str, askers))}; {outcome}")
+    say(f"A signal to rank(s) {', '.join(map(str, askers))} has stopped the run at step {step}; {outcome}")
+
+
+def set_status(exception: BaseException, local_rank: int) -> None:
+    """Let the first rank of a machine fail after SIGTERM. Up to Lightning 2.6 the status is 0, which no launcher restarts."""
+    if isinstance(exception, SIGTERMException):
+        # For a failure of any other rank, launchers would end the first while that still saves.
+        exception.code = 0 if local_rank else STATUS
 
 
 class StopSignal:

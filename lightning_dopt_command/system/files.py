@@ -40,9 +40,10 @@ def to_disk(path: str | os.PathLike[str]) -> None:
         os.close(descriptor)
 
 
-def lock(descriptor: int, waits: bool = False) -> bool:
+def lock(descriptor: int, waits: bool = False, is_inherited: bool = True) -> bool:
     """Lock an open file, and return whether that has worked. The lock ends when the last process closes the file.
 
+    One that is not inherited ends with this process, whichever forks it leaves.
     The package ``filelock`` would not do: a launcher hands its lock on to the process that cleans up after it.
     """
     if sys.platform == "win32":
@@ -53,9 +54,10 @@ def lock(descriptor: int, waits: bool = False) -> bool:
             if not waits:
                 return False
             time.sleep(0.02)
+    take = fcntl.flock if is_inherited else fcntl.lockf
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
-    except BlockingIOError:
+        take(descriptor, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
+    except (BlockingIOError, PermissionError):
         return False
     return True
 

@@ -134,3 +134,15 @@ def test_a_split_recipe_has_one_home_and_one_model(machines, tmp_path):
     assert saved == [("runs", "llm_finetune_split"), ("runs", "second")]
     export_checkpoint(host.folder / "dopt_run", tmp_path / "adapter")
     assert '"r": 4' in (tmp_path / "adapter/adapter_config.json").read_text()
+
+
+def test_a_run_without_its_main_checkpoint_is_not_replaced(machines):
+    job = {"strategies": ["gossip"]}
+    both = [machines.host(2, job), machines.join("b", job)]
+    results_of(both)
+    (both[0].folder / "dopt_run/ranks/fit-1/last.ckpt").unlink()
+    saved = {file: file.read_bytes() for each in both for file in each.folder.rglob("*.replica")}
+    assert saved
+    for each in [machines.host(2, job), machines.join("b", job)]:
+        each.ends(1).says("last.ckpt is missing").says("--dir")
+    assert saved == {file: file.read_bytes() for file in saved}

@@ -76,8 +76,8 @@ def test_both_nodes_save_tell_and_fail_if_one_is_stopped(signaled: int, number: 
     step = torch.load(last)["global_step"]
     assert step >= 5
     for node in ended.values():
-        (line,) = [line for line in node.text.splitlines() if line.startswith("Stopped")]
-        assert all(part in line for part in (f"step {step} ", f"rank(s) {signaled};", str(last)))
+        (line,) = [line for line in node.text.splitlines() if line.startswith("A signal")]
+        assert all(part in line for part in (f"step {step};", f"rank(s) {signaled} ", str(last)))
 
 
 @SIGNALS
@@ -122,7 +122,7 @@ def test_a_plain_loop_saves(ranks: int, number: int, tmp_path: Path) -> None:
     step = torch.load(tmp_path / "last.ckpt")["lightning_dopt"]["step"]
     assert step >= 5
     for node in ended.values():
-        assert f"step {step} by a signal to rank(s) {ranks - 1}; it is saved as {tmp_path}/last.ckpt" in node.text
+        assert f"{ranks - 1} has stopped the run at step {step}; it is saved as {tmp_path}/last.ckpt" in node.text
 
 
 def in_a_fit(call: Callable[[], object], folder: Path) -> int | None:

@@ -34,7 +34,7 @@ from lightning_dopt.lightning import (
 )
 from lightning_dopt.processes import devices, failure, rendezvous
 from lightning_dopt.processes.hangs import Hangs
-from lightning_dopt.processes.stop_signal import STATUS, StopSignal, tell_stop
+from lightning_dopt.processes.stop_signal import StopSignal, set_status, tell_stop
 from lightning_dopt.processes.stop_step import store_of_run
 from lightning_dopt.processes.watch import Watch
 from lightning_dopt.strategies.base import _private_ddp, ddp_options
@@ -474,9 +474,7 @@ class BaseStrategy(RankFiles):
         agreed_to_stop = self._signal is not None and self._signal.agreed
         if self._watch is not None and not agreed_to_stop:
             self._watch.failed(exception, self._step)
-        if isinstance(exception, SIGTERMException):
-            # One rank speaks for the machine. For a failure of any other, launchers would end the first while that still saves.
-            exception.code = 0 if self.local_rank else STATUS
+        set_status(exception, self.local_rank)
         super().on_exception(exception)
         if (
             self._signal is not None

@@ -93,16 +93,19 @@ class RanksRestart(RestartCheckpoint):
                 self._check_resumed(trainer)
             return self.resume()
         if not found:
-            self._warn_of_lost_checkpoint(trainer)
+            self._refuse_lost_checkpoint(trainer)
         return found
 
     @property
     def _new_run(self) -> str:
         return "another --name for the recipe" if self._has_other_home else "a new --dir"
 
-    def _warn_of_lost_checkpoint(self, trainer: Any) -> None:
+    def _refuse_lost_checkpoint(self, trainer: Any) -> None:
         if any(trainer.strategy.gather((self.own_folder / ABOUT).exists()).values()):
-            rank_zero_warn(f"{self.path} is missing, so this is a new run; it replaces the files of an earlier one")
+            raise RefusalError(
+                f"{self.path} is missing, and a new run would replace the other files of its run; restore it, or use "
+                f"{self._new_run} on all machines"
+            )
 
     @override
     def on_fit_start(self, trainer: Any, pl_module: LightningModule) -> None:
