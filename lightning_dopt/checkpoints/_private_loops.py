@@ -197,3 +197,16 @@ def forget_restart_of_epochs(trainer: Trainer) -> None:
 def count_one_more_step(trainer: Trainer) -> None:
     """Add one to the batches that define the steps of loggers."""
     trainer.fit_loop.epoch_loop._batches_that_stepped += 1
+
+
+def keep_share_of_epoch(trainer: Trainer, batches_before: int) -> None:
+    """Let a resumed epoch of another length continue at the same share of it, at the start of a step."""
+    counts: Any = trainer.fit_loop.epoch_loop.batch_progress.current
+    batches = int(trainer.num_training_batches)
+    done = counts.ready * batches // batches_before
+    if 0 < counts.ready < batches_before:
+        per_step = trainer.accumulate_grad_batches
+        done = max(done // per_step, 1) * per_step
+    shift = min(done, batches) - counts.ready
+    for name in ("ready", "started", "processed", "completed"):
+        setattr(counts, name, getattr(counts, name) + shift)

@@ -13,8 +13,8 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.base.facts import facts_of
+from lightning_dopt.strategies.base.schedules import out_of_order
 from lightning_dopt.strategies.machine.constants import EXPORT
-from lightning_dopt.strategies.machine.schedules import out_of_order
 from lightning_dopt_command.store.calendar import AT_LIMIT, ON_REQUEST, Calendar, LoopReport
 
 

@@ -9,9 +9,10 @@ from typing import Any
 
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.loops.loop import UserLoop
-from lightning_dopt.strategies.machine import schedules
+from lightning_dopt.strategies.base import schedules
 from lightning_dopt.strategies.machine.features.self_check import SelfCheck
 from lightning_dopt.strategies.machine.rounds import SiteRounds
+from lightning_dopt.strategies.machine.schedules import position_at
 from lightning_dopt_command.store.calendar import AT_LIMIT, ON_REQUEST, Calendar, LoopReport
 
 
@@ -91,7 +92,7 @@ class TrainerEpochs:
         scheduler = self._trainer.lr_scheduler
         if not schedules.is_counting(scheduler):
             return
-        position = math.floor(schedules.position_at(step, self.calendar, self._script, self._is_last_step))
+        position = math.floor(position_at(step, self.calendar, self._script, self._is_last_step))
         # The Trainer steps it in each step, which is too often for a machine that repeats its data.
         if self._scheduler_state is not None and position < scheduler.last_epoch:
             self._scheduler_state.restore()

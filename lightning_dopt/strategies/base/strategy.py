@@ -37,7 +37,7 @@ from lightning_dopt.processes.hangs import Hangs
 from lightning_dopt.processes.stop_signal import StopSignal, set_status, tell_stop
 from lightning_dopt.processes.stop_step import store_of_run
 from lightning_dopt.processes.watch import Watch
-from lightning_dopt.strategies.base import _private_ddp, ddp_options
+from lightning_dopt.strategies.base import _private_ddp, ddp_options, step_schedulers
 from lightning_dopt.strategies.base.checks import refuse_unequal_loaders
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.flags import AtSyncs, FlagExchange
@@ -94,6 +94,8 @@ class BaseStrategy(RankFiles):
     log_metrics = True
     log_rows: LogRows | None = None
     """Adds the metrics of the package to the log while a fit trains."""
+    resumed_schedulers: step_schedulers.ResumedSchedulers | None = None
+    """Of the present or the last fit; ``None`` at a site, whose schedulers follow the calendar of its run."""
     options_of_ddp: Mapping[str, Any] = {}
     """See :func:`~lightning_dopt.strategies.base.ddp_options.followed`."""
     _remove_ddp_methods: Callable[[], None] | None = None
@@ -239,6 +241,8 @@ class BaseStrategy(RankFiles):
         if self._trainer.state.fn != TrainerFn.FITTING:
             return
         _private.protect_loader_workers()
+        if not self._joins_hosted_runs:
+            self.resumed_schedulers = step_schedulers.ResumedSchedulers(self._trainer)
         self._own_states = {}
         self._remove_ddp_methods = _private_ddp.offer_methods(self._trainer.lightning_module)
         outside.begin()
@@ -288,6 +292,8 @@ class BaseStrategy(RankFiles):
         self._warn_at_start()
         self._gain = Gain(self.ledger, self._complete_steps, self.tells_bytes)
         self._checkpoints.resume.on_train_start(self._trainer)
+        if self.resumed_schedulers is not None:
+            self.resumed_schedulers.start()
 
     @override
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
@@ -296,6 +302,8 @@ class BaseStrategy(RankFiles):
             self._watch.raise_if_cut_off(self._step)
         if self.driver is not None:
             self.driver.net.before_batch(self._trainer.accumulate_grad_batches)
+        if self.resumed_schedulers is not None:
+            self.resumed_schedulers.before_manual_batch()
         # Scripts set these before training, or in each step.
         if batch_idx <= 1 and (self.world_size > 1 or self._joins_hosted_runs):
             shares_buffers = getattr(self, "buffer_policy", None) != "local"
@@ -494,6 +502,8 @@ class BaseStrategy(RankFiles):
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Write a checkpoint. ``"last"`` also finds that of a requeue."""
+        if self.resumed_schedulers is not None:
+            self.resumed_schedulers.save(checkpoint)
         super().save_checkpoint(checkpoint, filepath, storage_options)
         if self._signal is not None and self._signal.saving:
             # SLURM may end the job as soon as this returns.
@@ -506,7 +516,10 @@ class BaseStrategy(RankFiles):
     def load_checkpoint(self, checkpoint_path: Any, **kwargs: Any) -> dict[str, Any]:  # type: ignore[override]
         """Read a checkpoint; with ``weights_only`` it may also hold paths and NumPy's values."""
         with plain.allowed():
-            return super().load_checkpoint(checkpoint_path, **kwargs)
+            checkpoint = super().load_checkpoint(checkpoint_path, **kwargs)
+        if self.resumed_schedulers is not None:
+            self.resumed_schedulers.loaded = checkpoint.get(step_schedulers.KEY)
+        return checkpoint
 
     @override
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
@@ -564,6 +577,8 @@ class BaseStrategy(RankFiles):
     def teardown(self) -> None:
         """Release what belongs to this fit, without waiting for other ranks."""
         self._close_log_rows()
+        if self.resumed_schedulers is not None:
+            self.resumed_schedulers.close()
         remove, self._remove_ddp_methods = self._remove_ddp_methods, None
         if remove is not None:
             remove()

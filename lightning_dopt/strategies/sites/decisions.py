@@ -13,7 +13,8 @@ import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lightning_dopt.lightning import EarlyStopping
-from lightning_dopt.strategies.machine.schedules import is_counting, move_to
+from lightning_dopt.strategies.base.schedules import is_counting, move_to
+from lightning_dopt.strategies.base.step_schedulers import schedulers_of
 from lightning_dopt_command.store.calendar import Calendar
 
 _OF_PLATEAU = ("best", "num_bad_epochs", "cooldown_counter")
@@ -68,11 +69,6 @@ class Decisions:
         if self._trainer.lightning_module.automatic_optimization:
             return []
         return list(filter(is_counting, schedulers_of(self._trainer)))
-
-
-def schedulers_of(trainer: Any) -> list[Any]:
-    """Return the present schedulers of a Trainer."""
-    return [config.scheduler for config in trainer.lr_scheduler_configs]
 
 
 def _state_of(scheduler: ReduceLROnPlateau) -> dict[str, Any]:

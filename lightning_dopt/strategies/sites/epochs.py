@@ -17,6 +17,7 @@ from lightning_dopt.checkpoints import _private_loops as loops
 from lightning_dopt.lightning import Trainer, _private, rank_zero_info
 from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
 from lightning_dopt.strategies.base.loop import TrainerLoop
+from lightning_dopt.strategies.base.schedules import whole_steps
 from lightning_dopt.strategies.machine import schedules
 from lightning_dopt.strategies.machine.features.self_check import SelfCheck, find
 from lightning_dopt.strategies.machine.features.whole_model import WholeModel
@@ -27,7 +28,7 @@ from lightning_dopt.strategies.sites import lengths, limits
 from lightning_dopt.strategies.sites.decisions import Decisions
 from lightning_dopt.strategies.sites.missed_epochs import pass_epochs
 from lightning_dopt.strategies.sites.reading import PassCounter
-from lightning_dopt.strategies.sites.step_schedulers import StepSchedulers
+from lightning_dopt.strategies.sites.step_schedulers import HostedSchedulers
 from lightning_dopt_command.store.calendar import AT_LIMIT, Calendar, LoopReport
 
 
@@ -53,7 +54,7 @@ class HostedLoop(TrainerLoop):
         super().__init__(trainer)
         self._patches = ExitStack()
         self._decisions = Decisions(trainer)
-        self._schedulers = StepSchedulers(trainer, lambda kind, line: find(self._rounds, kind, line))
+        self._schedulers = HostedSchedulers(trainer, lambda kind, line: find(self._rounds, kind, line))
         self._is_shared = False
         self._saved: Callable[[], Mapping[str, Any]] = dict
         self._has_epoch_factor = False
@@ -167,9 +168,7 @@ class HostedLoop(TrainerLoop):
         batches = private.batches_of_a_pass(trainer)
         if factor is None or math.isinf(batches):
             return own
-        steps = schedules.whole_steps(
-            factor * trainer.max_epochs * math.ceil(batches / trainer.accumulate_grad_batches)
-        )
+        steps = whole_steps(factor * trainer.max_epochs * math.ceil(batches / trainer.accumulate_grad_batches))
         return min(steps, trainer.max_steps) if trainer.max_steps > 0 else steps
 
     def state_dict(self) -> dict[str, Any]:

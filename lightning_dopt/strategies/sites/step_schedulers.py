@@ -7,18 +7,19 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
-from lightning_dopt._utils.patch import patch, patched
+from typing_extensions import override
+
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
+from lightning_dopt.strategies.base.step_schedulers import StepSchedulers, schedulers_of
 from lightning_dopt.strategies.machine import schedules
-from lightning_dopt.strategies.sites.decisions import schedulers_of
 from lightning_dopt.strategies.sites.reading import PassCounter
 
 NEAR = 0.1
 """Two lengths that differ by less than this share count as one."""
 
 
-class StepSchedulers:
+class HostedSchedulers(StepSchedulers):
     """Keeps the schedulers at the run's position, and reports a schedule that does not fit the run.
 
     Args:
@@ -27,27 +28,15 @@ class StepSchedulers:
     """
 
     def __init__(self, trainer: Any, find: Callable[[str, str], None]) -> None:
-        self._trainer = trainer
+        super().__init__(trainer)
         self._find = find
         self.hash = ""
         """See :func:`..machine.schedules.hash_of`."""
-        self.position = 0
-        """The position of the schedulers with ``interval="step"``."""
         self.epoch_factor: float | None = None
         """The epoch that the schedules were built for, in epochs of this machine alone; ``None`` if they know only that one."""
-        self.is_moving = False
         self.told_length: float | None = None
         """The length of the run that the script has read before training, unless it reads it again."""
-        self._manual: list[schedules.ManualSchedule] = []
         self._last_rate: tuple[int, Any] = (-1, None)
-
-    @property
-    def _configs(self) -> list[Any]:
-        """The configurations of the schedulers that Lightning moves in each step."""
-        if not self._trainer.lightning_module.automatic_optimization:
-            return []
-        configs = self._trainer.lr_scheduler_configs
-        return [config for config in configs if config.interval == "step" and not config.reduce_on_plateau]
 
     # ------------------------------------------------------------------ start
 
@@ -57,26 +46,14 @@ class StepSchedulers:
 
     def start(self, patches: ExitStack, saved: Mapping[str, Any], reading: PassCounter, own_epochs: float) -> None:
         """Begin at the position of a checkpoint, or else at Lightning's."""
-        trainer = self._trainer
         self.position = saved.get("position", self._first_position(reading, own_epochs))
-        if not trainer.lightning_module.automatic_optimization:
-            counting = filter(schedules.is_counting, schedulers_of(trainer))
-            self._manual = list(map(schedules.ManualSchedule, counting))
-        kind = type(trainer)
-        usual = kind.global_step.fget
-
-        # Schedulers such as timm's are moved by `global_step`.
-        def global_step(asked: Any) -> Any:
-            return self.position if self.is_moving and asked is trainer else usual(asked)
-
-        patches.callback(patch(kind, global_step=property(global_step)))
+        self.take_over(patches)
 
     def _first_position(self, reading: PassCounter, own_epochs: float) -> int:
         """Return the position with which a fit begins. An earlier fit may have had another number of machines."""
         trainer = self._trainer
-        for config in self._configs:
-            if getattr(config.scheduler, "last_epoch", 0) > 0 and config.frequency == 1:
-                return int(config.scheduler.last_epoch)
+        if counted := self._counted_position():
+            return counted
         if trainer.max_steps > 0 or trainer.max_epochs < 0 or not reading.is_sized:
             return int(trainer.global_step)
         return round(own_epochs * reading.epoch_steps * (self.epoch_factor or 1.0))
@@ -99,19 +76,10 @@ class StepSchedulers:
 
     # ------------------------------------------------------------------ steps
 
+    @override
     def move_to(self, position: float) -> None:
-        """Move the schedulers with ``interval="step"`` to a position."""
-        module = self._trainer.lightning_module
-        configs = self._configs
-        if not configs:
-            return
-        with schedules.out_of_order(config.scheduler for config in configs), patched(self, is_moving=True):
-            for reached in range(self.position + 1, math.floor(position) + 1):
-                self.position = reached
-                for config in configs:
-                    if reached % config.frequency == 0:
-                        module.lr_scheduler_step(config.scheduler, None)
-        for config in configs:
+        super().move_to(position)
+        for config in self._configs:
             self._check_end(config.scheduler, self.position // config.frequency)
 
     def _check_end(self, scheduler: Any, position: int) -> None:
@@ -126,8 +94,7 @@ class StepSchedulers:
 
     def before_batch(self, last_step: float) -> None:
         """Prepare for the user's own steps of schedulers, and look at a rate that no scheduler sets."""
-        for schedule in self._manual:
-            schedule.before_batch()
+        self.before_manual_batch()
         told = self.told_length
         if told is None or self._configs or self._manual or not self._trainer.optimizers:
             return
@@ -143,8 +110,3 @@ class StepSchedulers:
                 f"training, but the run has {last_step:,.0f} steps now, so that schedule will not reach its end with the run; "
                 f"read the value in each step; or {LOCKSTEP}",
             )
-
-    def after_manual_batch(self, batches: Callable[[], float | None], is_at_edge: bool) -> None:
-        """Move the schedulers that the user's code steps; see :meth:`..machine.schedules.ManualSchedule.after_batch`."""
-        for schedule in self._manual:
-            schedule.after_batch(batches(), is_at_edge)
