@@ -18,12 +18,12 @@ from lightning_dopt.pretrained import causal_lm
 
 CONFIG = "adapter_config.json"
 TRAINING = "adapter_training.json"
-"""What ``peft`` does not record: type, quantization and checksum of the base model, stop tokens, and the model card's facts."""
+"""What ``peft`` does not record: the base model's type, quantization and checksum, stop tokens, vocabulary, and the card's facts."""
 
 
 def write_training(about: Mapping[str, Any], folder: Path) -> None:
     """Write :data:`TRAINING` from the description in a checkpoint."""
-    facts = {key: about[key] for key in ("start", "checksum", "stops", "card") if key in about}
+    facts = {key: about[key] for key in ("start", "checksum", "stops", "vocabulary", "card") if key in about}
     if facts:
         (folder / TRAINING).write_text(json.dumps(facts, indent=2) + "\n", encoding="utf-8")
 
@@ -49,7 +49,7 @@ def load(folder: Path, base: str | None = None, *, dequantize: bool = False) -> 
         dequantize: Expand 4-bit matrices. They keep their rounding errors, which the adapter was trained with.
 
     Raises:
-        ValueError: the base model is no causal language model, cannot be loaded, or does not fit.
+        ValueError: the base model is no causal language model, cannot be loaded, or is another one.
     """
     import peft
 
@@ -66,10 +66,11 @@ def load(folder: Path, base: str | None = None, *, dequantize: bool = False) -> 
     except (OSError, ValueError) as error:
         raise RefusalError(f"cannot load the base model {name}; name it with --base: {first_line(error)}") from error
     if "checksum" in training and training["checksum"] != causal_lm.checksum(model):
-        warnings.warn(
-            f"{name} does not have the weights that the adapter was trained on; pass that model with --base",
-            stacklevel=1,
+        raise RefusalError(
+            f"{name} does not have the weights that the adapter was trained on; pass that model with --base"
         )
+    if "vocabulary" in training:
+        model.resize_token_embeddings(training["vocabulary"], mean_resizing=False)
     if training.get("stops"):
         model.generation_config.eos_token_id = training["stops"]
     if dequantize and getattr(model.config, "quantization_config", None):
@@ -85,13 +86,42 @@ def load(folder: Path, base: str | None = None, *, dequantize: bool = False) -> 
 
 def merged(folder: Path, base: str | None = None) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the state dict and the description of a whole model, for an adapter as in :func:`load`."""
-    model = load(folder, base, dequantize=True).merge_and_unload()
-    vars(model).pop("peft_config", None)
+    model = _merge(load(folder, base, dequantize=True))
     source = tokenizer_source(folder, base)
     files = causal_lm.tokenizer_files(source) + [str(file) for file in folder.glob("*processor_config.json")]
     about = describe(model, causal_lm.load_tokenizer(source), prefix="", files=files)
     about["card"] = {"base": base or base_name(folder), **read_training(folder).get("card", {}), "merged": True}
     return model.state_dict(), about
+
+
+def merged_state(skeleton: Any, state: dict[str, Any], folder: Path) -> dict[str, Any]:
+    """Return the weights of a whole model, from those of a model with an adapter, whose configuration leaves the folder."""
+    import peft
+
+    config = peft.PeftConfig.from_pretrained(str(folder))
+    (folder / CONFIG).unlink()
+    if config.is_prompt_learning:
+        raise RefusalError(f"{config.peft_type.value} has no weights to merge: describe the model without merge=True")
+    config.task_type = None  # some tasks add a copy of the head, which the trained model has only if it is listed
+    config.init_lora_weights = True  # other ways would read the weights, which are not there yet
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # peft has said this when the model was trained
+        model = peft.get_peft_model(skeleton, config, autocast_adapter_dtype=False, low_cpu_mem_usage=True)
+    try:
+        skeleton.load_state_dict(state, assign=True)
+    except RuntimeError as error:
+        raise RefusalError(f"the weights do not fit the model: {' '.join(str(error).split())[:300]}") from error
+    return dict(_merge(model).state_dict())
+
+
+def _merge(model: Any) -> Any:
+    """Let ``peft`` merge an adapter. Tied layers get parameters of their own first, since it may adapt only one of them."""
+    model.load_state_dict(model.state_dict(), assign=True)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".*(tie_word_embeddings|tied)")
+        whole = model.merge_and_unload(safe_merge=True)  # otherwise it writes into the memory that they still share
+    vars(whole).pop("peft_config", None)
+    return whole
 
 
 def tokenizer_source(folder: Path, base: str | None) -> str:
@@ -104,7 +134,7 @@ def tokenizer_source(folder: Path, base: str | None) -> str:
 def _dequantize(model: Any, name: str) -> None:
     """Put plain layers back. ``model.dequantize()`` would leave the matrices of GPT-2 transposed."""
     if not getattr(model, "is_loaded_in_4bit", False):
-        raise RefusalError(f"--merge: cannot undo the quantization of {name}; name the unquantized model with --base")
+        raise RefusalError(f"--merge: cannot undo the quantization of {name}; export the adapter without it")
     from bitsandbytes.functional import dequantize_4bit
     from transformers.pytorch_utils import Conv1D
 

@@ -41,7 +41,7 @@ def _text(folder: Path, about: Mapping[str, Any], code: str, step: str) -> str:
     summary = f"This is the model{step}, trained with lightning_dopt."
     if facts["base"]:
         summary += f" Its base model is {_literal(facts['base'])}."
-    if facts.get("merged") or "lora" in about:
+    if facts.get("merged") or "merges" in about or "lora" in about:
         summary += " The LoRA adapter is merged into the weights."
     elif about.get("kind") == "peft":
         summary += " The folder holds an adapter, which needs the base model."

@@ -30,33 +30,49 @@ def describe(
         tokenizer: Is exported with it.
         prefix: Prefix of the model's entries in the state dict of the ``LightningModule``.
         files: Are exported with it, such as the settings of a processor of images.
-        merge: Export a whole model, with its plain LoRA adapter added to the weights. Checkpoints must hold all of them.
+        merge: Export a whole model, into which ``peft`` merges the adapter. Checkpoints must hold all of them.
     """
-    adapter = getattr(model, "peft_config", {}).get(ADAPTER)
-    lora = {}
-    if merge and adapter is not None:
-        transposed = [name for name, part in model.named_modules() if getattr(part, "fan_in_fan_out", False)]
-        lora = {"lora": {"scale": adapter.lora_alpha / adapter.r, "transposed": transposed}}
-        adapter = None
+    adapter: Any = getattr(model, "peft_config", {}).get(ADAPTER)
+    is_whole = merge or adapter is None
+    if is_whole and hasattr(model, "get_base_model"):
+        model, prefix = model.get_base_model(), f"{prefix}base_model.model."
     with tempfile.TemporaryDirectory() as folder:
         for file in files:
             shutil.copyfile(file, Path(folder, Path(file).name))
-        if tokenizer is not None:
-            tokenizer.save_pretrained(folder)
-        config = model.config if adapter is None else adapter
-        config.save_pretrained(folder)
-        if adapter is None and model.can_generate():
+        for part in (tokenizer, adapter, model.config if is_whole else None):
+            if part is not None:
+                part.save_pretrained(folder)
+        if is_whole and model.can_generate():
             model.generation_config.to_json_file(Path(folder, "generation_config.json"))
-        packed = _zipped(Path(folder))
-    if adapter is not None:
+        about: dict[str, Any] = {"prefix": prefix, "files": _zipped(Path(folder))}
+    if not is_whole:
         trained = (name for name, parameter in model.named_parameters() if parameter.requires_grad)
         others = [name for name in trained if ADAPTER not in name.split(".")]  # such as biases
-        return {"kind": "peft", "prefix": prefix, "files": packed, "also_trained": others}
+        return {"kind": "peft", **about, "also_trained": others, **_resized(model, adapter.base_model_name_or_path)}
     kind = next(cls for cls in type(model).__mro__ if cls.__module__.startswith("transformers."))
-    about = {"kind": "transformers", "prefix": prefix, "files": packed, "class": kind.__name__, **lora}
-    if not lora and (converted := conversions(model, prefix)):
+    about = {"kind": "transformers", **about, "class": kind.__name__}
+    if adapter is not None:
+        about["merges"] = True
+    elif converted := conversions(model, prefix):
         about["low_rank"] = converted
     return about
+
+
+def _resized(model: Any, base: str | None) -> dict[str, Any]:
+    """Describe the tables of a model whose vocabulary is not that of its base. They belong to the adapter, trained or not."""
+    import transformers
+
+    try:
+        stored, _ = transformers.PretrainedConfig.get_config_dict(base or "", local_files_only=True)
+    except OSError:  # the model was not loaded from files, so no export will load its base either
+        return {}
+    size = getattr(model.config.get_text_config(), "vocab_size", None)
+    if stored.get("text_config", stored).get("vocab_size", size) == size:
+        return {}
+    tables = (model.get_input_embeddings(), model.get_output_embeddings())
+    paths = tuple(f"{path}." for path, layer in model.named_modules() if layer in tables)
+    names = (name for name, _ in model.named_parameters(remove_duplicate=False) if name.startswith(paths))
+    return {"vocabulary": size, "tables": [name for name in names if ".original_module." not in name]}
 
 
 def _zipped(folder: Path) -> Tensor:

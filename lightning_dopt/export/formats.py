@@ -69,7 +69,11 @@ def _transformers(state: State, about: Mapping[str, Any], folder: Path) -> str:
     kind = getattr(transformers, about["class"], None)
     if not (isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel)):
         raise RefusalError(f"transformers {transformers.__version__} has no model {about['class']}: update it")
-    if "lora" in about:
+    if "merges" in about:
+        with torch.device("meta"):
+            skeleton = kind(config)
+        state = adapters.merged_state(skeleton, state, folder)
+    elif "lora" in about:
         state = _merged(state, **about["lora"])
     converted = in_checkpoints.of_network(about)
     if converted and in_checkpoints.can_merge(converted):
@@ -99,8 +103,9 @@ def _transformers(state: State, about: Mapping[str, Any], folder: Path) -> str:
 
 
 def _merged(state: State, scale: float, transposed: list[str]) -> State:
-    """Add LoRA adapters to their weights."""
-    merged = {name.replace(".base_layer.", "."): value for name, value in state.items() if ".lora_" not in name}
+    """Merge plain LoRA, for a stored description that has its scale and no configuration of ``peft``."""
+    others = (name for name in state if ".lora_A." not in name and ".lora_B." not in name)
+    merged = {name.replace(".base_layer.", "."): state[name] for name in others}
     for layer in (name.partition(".lora_A.")[0] for name in state if ".lora_A." in name):
         change = matmul(scale * state[f"{layer}.lora_B.{ADAPTER}.weight"], state[f"{layer}.lora_A.{ADAPTER}.weight"])
         merged[f"{layer}.weight"] = merged[f"{layer}.weight"] + (change.T if layer in transposed else change)
@@ -128,10 +133,14 @@ def _replaced(value: Any, stored: Any) -> bool:
 
 def _peft(state: State, about: Mapping[str, Any], folder: Path) -> str:
     unzip(about["files"], folder)
+    config = json.loads((folder / adapters.CONFIG).read_text(encoding="utf-8"))
+    if "num_virtual_tokens" in config:
+        raise RefusalError(f"{config['peft_type']} cannot be exported: load the checkpoint, and call save_pretrained()")
+    others = {*about.get("also_trained", ()), *about.get("tables", ())}
     adapter = {
         "base_model.model." + name.removeprefix("base_model.model.").replace(f".modules_to_save.{ADAPTER}", ""): value
         for name, value in state.items()
-        if ADAPTER in name.split(".") or name in about.get("also_trained", ())
+        if ADAPTER in name.split(".") or name in others
     }
     if not adapter:
         raise RefusalError(f"the checkpoint has no weights of the adapter {ADAPTER!r}")
@@ -140,7 +149,8 @@ def _peft(state: State, about: Mapping[str, Any], folder: Path) -> str:
         folder / "adapter_model.safetensors",
     )
     adapters.write_training(about, folder)
-    config = json.loads((folder / "adapter_config.json").read_text(encoding="utf-8"))
+    if "vocabulary" in about and config["task_type"] == "CAUSAL_LM":  # this class resizes the base
+        return "peft.AutoPeftModelForCausalLM.from_pretrained(FOLDER)"
     base = f"transformers.AutoModelForCausalLM.from_pretrained({config['base_model_name_or_path']!r})"
     return f"peft.PeftModel.from_pretrained({base if config['task_type'] == 'CAUSAL_LM' else 'base_model'}, FOLDER)"
 

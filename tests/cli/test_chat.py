@@ -39,7 +39,7 @@ def train(name="base", **model):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["llama", "gpt2"])
 @pytest.mark.parametrize("quantize", [None, pytest.param(4, marks=QUANTIZES)])
-def test_a_merged_model_computes_what_was_trained(kind, quantize, recwarn) -> None:
+def test_a_merged_model_computes_what_was_trained(kind, quantize) -> None:
     if quantize:
         pytest.importorskip("bitsandbytes")
     save_model(Path(kind), kind)
@@ -53,7 +53,6 @@ def test_a_merged_model_computes_what_was_trained(kind, quantize, recwarn) -> No
         assert "quantization" not in Path(folder, "config.json").read_text()
         assert transformers.AutoTokenizer.from_pretrained(folder).chat_template
         assert "| --model.lora_alpha | `7` |" in Path(folder, "README.md").read_text()
-    assert not [each for each in recwarn if "does not have the weights" in str(each.message)]
 
 
 @pytest.mark.slow
@@ -81,7 +80,7 @@ def test_a_base_that_has_moved_or_changed() -> None:
     assert Path("out/tokenizer.model").read_bytes() == b"of SentencePiece"
     assert load("out").generation_config.eos_token_id == [0, 2]
     save_model(Path("base"), seed=1)
-    with pytest.warns(UserWarning, match="does not have the weights that the adapter was trained on"):
+    with pytest.raises(ValueError, match="does not have the weights that the adapter was trained on"):
         export([LAST, "other", "--merge"])
 
 

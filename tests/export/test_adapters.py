@@ -1,0 +1,96 @@
+"""An export of a model with an adapter of peft has the logits of the trained model, or is refused."""
+
+import os
+
+import pytest
+import torch
+
+from lightning_dopt import export
+
+peft = pytest.importorskip("peft")
+transformers = pytest.importorskip("transformers")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+
+WORDS = 40
+OPTIONS = {
+    "plain": {},
+    "rslora": {"use_rslora": True},
+    "dora": {"use_dora": True},
+    "patterns": {"alpha_pattern": {"v_proj": 32}, "rank_pattern": {"q_proj": 2}},
+    "pissa": {"init_lora_weights": "pissa"},
+    "tied table": {"target_modules": ["q_proj", "embed_tokens"]},
+    "tied head": {"target_modules": ["q_proj", "lm_head"]},
+    "saved table": {"modules_to_save": ["embed_tokens"]},
+    "saved both": {"modules_to_save": ["embed_tokens", "lm_head"]},
+}
+
+
+@pytest.fixture(autouse=True)
+def base(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    sizes = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = transformers.LlamaConfig(vocab_size=WORDS, tie_word_embeddings=True, **sizes)
+    transformers.LlamaForCausalLM(config).save_pretrained("base")
+
+
+def lora(name):
+    options = {"r": 4, "task_type": "CAUSAL_LM", "target_modules": ["q_proj", "v_proj"]}
+    return peft.LoraConfig(**options | OPTIONS[name])
+
+
+def logits(model):
+    return model.eval()(torch.arange(model.config.vocab_size)[None]).logits.detach()
+
+
+def save(config, merge=False, wraps=True, added=0):
+    """Write `last.ckpt`, and return the logits of its model."""
+    from tokenizers import Tokenizer, models
+
+    words = models.WordLevel({f"w{k}": k for k in range(WORDS + added)}, "w0")
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=Tokenizer(words), eos_token="w1")
+    model = transformers.LlamaForCausalLM.from_pretrained(os.path.abspath("base"))
+    model.resize_token_embeddings(WORDS + added, mean_resizing=False)
+    if wraps:
+        model = peft.get_peft_model(model, config)
+    else:
+        model.add_adapter(config)
+    for weight in model.parameters():
+        if weight.requires_grad:
+            weight.data += 0.1 * torch.randn_like(weight)
+    about = export.describe(model, tokenizer, merge=merge)
+    torch.save({"state_dict": model.state_dict(prefix="model."), export.KEY: about}, "last.ckpt")
+    return logits(model)
+
+
+def exported(**options):
+    export.export_checkpoint("last.ckpt", "out", **options)
+    assert not os.path.exists("out/adapter_config.json")
+    return logits(transformers.AutoModelForCausalLM.from_pretrained("out"))
+
+
+@pytest.mark.parametrize("wraps", [True, False])
+@pytest.mark.parametrize("name", OPTIONS)
+def test_a_described_merge_has_the_trained_logits(name, wraps):
+    trained = save(lora(name), merge=True, wraps=wraps)
+    torch.testing.assert_close(exported(), trained, atol=1e-5, rtol=0)
+
+
+@pytest.mark.parametrize("added", [0, 3])
+@pytest.mark.parametrize("name", OPTIONS)
+def test_a_merge_of_the_command_has_the_trained_logits(name, added):
+    trained = save(lora(name), added=added)
+    torch.testing.assert_close(exported(merge=True), trained, atol=1e-5, rtol=0)
+
+
+def test_the_printed_line_loads_an_adapter_with_added_tokens():
+    trained = save(lora("plain"), added=3)
+    line = export.export_checkpoint("last.ckpt", "out")
+    loaded = eval(line.partition("load it with ")[2], {"peft": peft})
+    torch.testing.assert_close(logits(loaded), trained, atol=1e-5, rtol=0)
+
+
+@pytest.mark.parametrize("merge", [False, True])
+def test_prompt_tuning_is_refused(merge):
+    save(peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=3), merge=merge)
+    with pytest.raises(ValueError, match="PROMPT_TUNING"):
+        export.export_checkpoint("last.ckpt", "out")
