@@ -65,6 +65,8 @@ class RunLog(Callback):
         """Start the clock. ``CommReport`` logs the same and more."""
         self._started = time.monotonic()
         self._is_untrained = not trainer.global_step  # a machine that joins a run moves to its step after this hook
+        if getattr(getattr(pl_module, "history", None), "rows_have_changed", False):
+            self.untrained = {}  # the recipe has measured that on other rows
         self._logs = trainer.is_global_zero and not any(isinstance(each, CommReport) for each in trainer.callbacks)
         if self._logs:
             log_facts(trainer, pl_module)

@@ -38,7 +38,7 @@ def state_8(state: State) -> State:
 def pickle_8(attributes: State) -> State:
     """A pickled callback lacks the options that were added since."""
     options = {"init": None, "factor_lr": 1.0, "calibration_batches": 16, "merge": None}
-    of_a_fit = {"_writes": None, "_successors": None, "_first_step": 0, "_without_optimizer": {}, "_refusal": ""}
+    of_a_fit: State = {"_writes": None, "_successors": None, "_first_step": 0, "_without_optimizer": {}, "_refusal": ""}
     return options | attributes | of_a_fit
 
 

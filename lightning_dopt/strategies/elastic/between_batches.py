@@ -69,7 +69,7 @@ class AnchorModel(ConsensusModel):
         )
 
     @override
-    def leave(self) -> None:
+    def leave(self, was_validated: bool = False) -> None:
         self._final_swap = swap = self.model()
         swap.toggle()
 
