@@ -55,8 +55,8 @@ class DifferentialPrivacy(Callback):
             subtracted, so :attr:`epsilon` is infinite; ``max_epsilon`` and ``privacy/nominal_epsilon`` refer to the same run
             without a seed.
         estimator: ``None`` for DP-SGD, or a :class:`~lightning_dopt.callbacks.Diff2`.
-        private_validation: Keep the values of validation on their rank, too. Otherwise validation data count as public, unless
-            they are taken from the training set.
+        private_validation: Keep the values of validation on their rank, too. With ``False``, validation data count as public,
+            unless they are taken from the training set.
         public: Names or patterns of what depends on no sample, on the user's word: buffers, parameters, logged values, and
             functions that send. Each refusal gives the name.
 
@@ -81,7 +81,7 @@ class DifferentialPrivacy(Callback):
         seed: int | None = None,
         estimator: Diff2 | None = None,
         *,
-        private_validation: bool = False,
+        private_validation: bool = True,
         public: Sequence[str] = (),
     ) -> None:
         name = "DifferentialPrivacy"

@@ -187,7 +187,7 @@ class Senders:
             if validated or name in _private.logged_names(trainer, validation=False):
                 raise RefusalError(
                     f"DifferentialPrivacy: {owner.__name__} follows {name!r}, which comes from protected samples without "
-                    f"noise; follow a value of public validation data, or if it depends on no sample pass public=[{name!r}]"
+                    f"noise; pass private_validation=False if it is of public data, or public=[{name!r}] if of no sample"
                 )
 
 

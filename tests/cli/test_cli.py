@@ -223,6 +223,11 @@ def test_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
             "--trainer.strategy.topology=lightning_dopt.Hypercube",
             "Hypercube(n=3): the world size must be a power of two",
         ),
+        (
+            f"fit {TASK} --trainer.strategy=lightning_dopt.SiteStrategy --trainer.strategy.url=store "
+            """--trainer.strategy.store_options='{"region": "a", "AWS_SECRET_ACCESS_KEY": "made-up"}'""",
+            "store_options: AWS_SECRET_ACCESS_KEY would be saved with the logs",
+        ),
         (f"fit {TASK} --trainer.strategy=diloco --ckpt_path=none.ckpt", "--ckpt_path=none.ckpt: no such file"),
     ],
 )

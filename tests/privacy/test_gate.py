@@ -396,16 +396,16 @@ def test_messages_of_two_ranks(tmp_path: Any) -> None:
             return {name: float(value) for name, value in fitted.callback_metrics.items()}
 
         methods = dict(vars(dist.ProcessGroup))
+        public = {"private_validation": False}
         for strategy in ("ddp", "slow_link"):
             with warnings.catch_warnings(record=True) as warned:
                 warnings.simplefilter("always")
-                logged = fit(
-                    strategy, Logs(), regression(8, seed=1), [CommReport(), ModelCheckpoint(tmp_path, monitor="val")]
-                )
+                more = [CommReport(), ModelCheckpoint(tmp_path, monitor="val")]
+                logged = fit(strategy, Logs(), regression(8, seed=1), more, **public)
             assert [logged[name] for name in ("train_step", "train_epoch", "train metric")] == [rank] * 3
             assert logged["val"] == logged["val metric"] == 0.5
             assert rank or any("self.log('train', sync_dist=True) could reveal" in str(w.message) for w in warned)
-            for val, options in ((SAME, {}), (regression(8, seed=1), {"private_validation": True})):
+            for val, options in ((SAME, public), (regression(8, seed=1), {})):
                 logged = fit(strategy, Logs(), val, **options)
                 assert logged["val"] == logged["val metric"] == rank
             assert fit(strategy, Logs(), public=["train"])["train_epoch"] == 0.5
@@ -417,10 +417,10 @@ def test_messages_of_two_ranks(tmp_path: Any) -> None:
             with pytest.raises(ValueError, match=r"test_gate\.<lambda> sends something to other ranks"):
                 fit("ddp", with_hook("on_train_epoch_end" if name == "torch" else "on_train_batch_end", send))
         with pytest.raises(ValueError, match="ModelCheckpoint follows 'val'"):
-            fit("ddp", Logs(), SAME, [ModelCheckpoint(tmp_path, monitor="val")])
+            fit("ddp", Logs(), SAME, [ModelCheckpoint(tmp_path, monitor="val")], **public)
         checking = {"max_steps": 1, "num_sanity_val_steps": 1, "limit_val_batches": 1, "val_check_interval": 1}
-        trainer("ddp", callbacks=[private()], **checking).fit(Gathers(), SAME, regression(seed=1))
-        fitted = trainer("ddp", callbacks=[private()], **checking)
+        trainer("ddp", callbacks=[private(**public)], **checking).fit(Gathers(), SAME, regression(seed=1))
+        fitted = trainer("ddp", callbacks=[private(**public)], **checking)
         with pytest.raises(ValueError, match="validation_step sends something"):
             fitted.fit(Gathers(), SAME, SAME)
         assert fitted.global_step == 0
