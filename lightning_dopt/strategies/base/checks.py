@@ -29,7 +29,6 @@ from lightning_dopt.lightning import (
     Callback,
     LightningModule,
     TrainerFn,
-    _private,
     is_overridden,
     rank_zero_info,
     rank_zero_warn,
@@ -339,16 +338,6 @@ def refuse_rising_rate(plan: Plan, optimizer: Optimizer) -> None:
                 f"Sync(when={when!r}): the learning rate begins at {lr:g}, below {peak:g}, which makes the first round the "
                 "longest; set warmup to the number of steps in which it rises"
             )
-
-
-def warn_of_averages(plan: Plan, size: int, callbacks: list[Any]) -> None:
-    """Warn if ``WeightAveraging`` averages replicas that differ."""
-    replicas_are_equal = any(sync.what.slot == "gradients" and sync.topology.is_mean(size) for sync in plan)
-    if size > 1 and not replicas_are_equal and any(_private.averages_weights(c) for c in callbacks):
-        rank_zero_warn(
-            "WeightAveraging averages each rank's own replica over time: the main checkpoint holds rank 0's average; validation "
-            "measures, and after fit all ranks hold, the mean of their averages"
-        )
 
 
 def refuse_unmeasured_errors(plan: Plan, callbacks: list[Any]) -> None:
