@@ -122,6 +122,11 @@ def test_without_clipping_a_gradient_of_any_size_is_kept(name):
     assert Run(PLANS[name], spike).run(AT + 3).norms == Run(PLANS[name], spike).unwatched().run(AT + 3).norms
 
 
+def test_all_of_a_rare_gradient_arrives_in_the_end():
+    lossy, exact = (Run(plan, spike).run(AT + 60) for plan in (PLANS["low rung"], plans.compressed_ddp(dopt.Identity())))
+    assert (lossy.stacked("a") - exact.stacked("a")).norm() < 0.05 * exact.stacked("a").norm()
+
+
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64])
 def test_other_dtypes_keep_and_forget_alike(dtype):
     kept, unwatched = (Run(PLANS["low rung"], spike, dtype=dtype) for _ in range(2))

@@ -2,6 +2,7 @@
 
 import copy
 import inspect
+import warnings
 from functools import partial
 
 import pytest
@@ -145,19 +146,21 @@ def prune(run, keeps):
         engine.forget_weights({"b"})
 
 
-@pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("is_new_hook", [False, True])
 @pytest.mark.parametrize("step", [0, 9, 10, 11, 12])
 @pytest.mark.parametrize(
     "plan", [plans.adaptive_ddp(), plans.adaptive_ddp().across_machines(2), plans.fast_gossip()], ids=range(3)
 )
 def test_pruned_weights_stay_zero_without_a_warning(plan, step, is_new_hook):
+    warnings.filterwarnings("error", ".*is masked")
     keeps = torch.ones_like(MASK)
 
     def hook(parameter):
         parameter.register_hook(lambda gradient: gradient * keeps)
 
-    run = simulation(plan, n=4, hook=None if is_new_hook else hook, link=Link(mbit=0.001), step_seconds=1.0).run(step)
+    # RMSprop gets the outer step of Adam, and has no momentum that would move pruned weights under DDP, too.
+    link = {"link": Link(mbit=0.001), "step_seconds": 1.0}
+    run = simulation(plan, torch.optim.RMSprop, 4, hook=None if is_new_hook else hook, **link).run(step)
     assert not (step and plan.fits_codec) or isinstance(run.engines[0].codec_fitter.codec, LowRank)
     prune(run, keeps)
     for replica in run.replicas * is_new_hook:

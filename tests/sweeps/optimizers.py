@@ -6,6 +6,7 @@ from functools import cached_property, partial
 import timm.optim
 import torch
 from torch import nn
+from torch.nn.functional import cross_entropy
 from transformers import optimization
 
 from tests.sweeps.cases import TOKENS, WIDTH, Case, NextToken, seed
@@ -42,11 +43,18 @@ def create(name, kind, model, _):
     return kind(weights)
 
 
+def noisy_next_token(model):
+    """Its gradients never vanish. With a loss that reaches zero, even an unstable run would come to rest."""
+    tokens = torch.randint(20, (16, 8))
+    return cross_entropy(model(tokens).flatten(0, 1), (tokens + torch.randint(1, 4, tokens.shape)).flatten())
+
+
 class OwnTrial(Trial):
     """Also compares the loss of a longer run with DDP's."""
 
     def loss_under(self, name, is_control=False):
-        longer = Trial(replace(self.case, options=lambda: {"max_epochs": EPOCHS, "check_val_every_n_epoch": EPOCHS}))
+        options = {"max_epochs": EPOCHS, "check_val_every_n_epoch": EPOCHS}
+        longer = Trial(replace(self.case, loss=noisy_next_token, options=lambda: options))
         return longer.run(ADAM, lambda: name, is_control)[0].loss
 
     @cached_property
@@ -55,7 +63,7 @@ class OwnTrial(Trial):
         loss = self.loss_under("ddp_find_unused_parameters_true", is_control=True)
         seed(1000)
         with torch.no_grad():
-            first = float(self.case.loss(self.model))
+            first = float(noisy_next_token(self.model))
         return loss + abs(first - loss) / 4 + 0.05
 
     def compare_loss(self, name):
