@@ -8,6 +8,7 @@ form. So matrices are multiplied one by one, with the thin factors laid out for 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -45,11 +46,12 @@ def add_products(results: Sequence[Tensor], p: Tensor, q: Tensor, factor: float,
 
     With ``clear`` the old contents are ignored, even if they are not numbers.
     """
-    if factor != 1.0:
-        p = p * factor
     count = min(len(results), at_once(p.device) // results[0].numel())
+    # A sum of several results takes the factor without a launch.
+    if factor != 1.0 and (clear or count <= 1):
+        p = p * factor
     if count > 1:
-        write = copy_each if clear else add_each
+        write = copy_each if clear else partial(add_each, factor=factor)
         for first in range(0, len(results), count):
             some = slice(first, first + count)
             write(results[some], matmul(p[some], q[some].mT).unbind())

@@ -242,8 +242,8 @@ class LowRank(Compressor):
             group.p = _within_rows(p, total)
             group.add_products(room.owns, group.q, room.factor or 1.0, clear=room.factor is None)
         second = [group.q for group in groups]
-        for group, total in zip(groups, split((yield join(second)), second), strict=True):
-            group.q = total / size
+        for group, mean in zip(groups, split((yield join(second)) / size, second), strict=True):
+            group.q = mean
             group.add_products(room.means, _unit(group.q) if group.unit else group.q, 1.0, clear=True)
             for i, q in zip(group.members, group.q.unbind(), strict=True):
                 states[i]["q"] = q

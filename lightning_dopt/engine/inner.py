@@ -185,6 +185,11 @@ class AroundStep:
             self._undo()
 
 
+def has_plain_step(optimizer: Optimizer) -> bool:
+    """Return whether ``step`` is torch's, which clips nothing, and moves nothing before its closure or after its hooks."""
+    return type(optimizer).step.__module__.startswith("torch.")
+
+
 def has_hooks(optimizer: Optimizer) -> bool:
     """Return whether an optimizer takes hooks. One that never calls the constructor of ``Optimizer`` does not."""
     try:

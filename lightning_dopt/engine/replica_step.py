@@ -23,7 +23,7 @@ from typing_extensions import override
 from lightning_dopt._utils.profiling import phase
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine.carried import Carried
-from lightning_dopt.engine.inner import AroundStep, before_update, has_hooks
+from lightning_dopt.engine.inner import AroundStep, before_update, has_hooks, has_plain_step
 from lightning_dopt.engine.outer_step import OuterStep, gather
 from lightning_dopt.engine.storage import PART, Storage
 from lightning_dopt.errors import RefusalError
@@ -97,8 +97,7 @@ class ReplicaStep(Carried):
             for optimizer in filter(has_hooks, inner):
                 self._hooks.enter_context(before_update(optimizer, partial(self._in_hook, self._begin_update)))
                 self._hooks.enter_context(optimizer.register_step_post_hook(partial(self._in_hook, self._end_update)))
-            # Torch's own optimizers move nothing before their closure or after their hooks, which saves two passes.
-            if not type(outermost).step.__module__.startswith("torch."):
+            if not has_plain_step(outermost):
                 around = AroundStep.of(outermost)
                 around.function = partial(self._measure, outermost)
                 self._hooks.callback(around.close)

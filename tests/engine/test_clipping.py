@@ -123,7 +123,9 @@ def test_without_clipping_a_gradient_of_any_size_is_kept(name):
 
 
 def test_all_of_a_rare_gradient_arrives_in_the_end():
-    lossy, exact = (Run(plan, spike).run(AT + 60) for plan in (PLANS["low rung"], plans.compressed_ddp(dopt.Identity())))
+    lossy, exact = (
+        Run(plan, spike).run(AT + 60) for plan in (PLANS["low rung"], plans.compressed_ddp(dopt.Identity()))
+    )
     assert (lossy.stacked("a") - exact.stacked("a")).norm() < 0.05 * exact.stacked("a").norm()
 
 
@@ -226,6 +228,9 @@ class Spiky(Regressor):
 
     def training_step(self, batch, index):
         return self.loss(batch) * (1e3 if (self.trainer.fit_loop.total_batch_idx, self.global_rank) == (AT, 1) else 1)
+
+    def on_after_backward(self):
+        """Without any hook, the gradients would not be compared."""
 
     def is_large(self):
         is_large = norm_of(self.parameters()) > 20
