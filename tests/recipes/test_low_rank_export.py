@@ -151,6 +151,7 @@ def test_a_custom_module_and_a_checkpoint_of_an_earlier_release() -> None:
     trainer("auto", 1, max_steps=1, callbacks=[LowRank(budget=0.8, profile="middle")]).fit(module, iter([tokens]))
     module.trainer.save_checkpoint("new.ckpt")
     checkpoint = torch.load("new.ckpt")
+    checkpoint["callbacks"]["LowRank"]["format"] = 2
     del checkpoint["callbacks"]["LowRank"]["conversions"]
     checkpoint["callbacks"]["LowRank"]["options"]["blocks"] = "blocks"  # those releases have stored the stack's name
     assert KEY not in checkpoint
