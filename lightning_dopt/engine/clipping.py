@@ -26,6 +26,7 @@ from lightning_dopt._utils.tensors import local
 from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.findings import Findings
 from lightning_dopt.engine.gradient_runner import GradientRunner
+from lightning_dopt.flat.slots import norm_each
 
 _FALL, _RISE = 0.5, 1.2
 """The usual factor follows the last one within these multiples of itself, so that it follows noise but no spike."""
@@ -136,7 +137,7 @@ def _norms(parameters: list[Tensor]) -> Tensor:
     gradients = [local(p.grad) if p.grad is not None else torch.zeros(1, device=device) for p in parameters]
     values = [each.coalesce().values() if each.is_sparse else each for each in gradients]
     with torch.no_grad():
-        return torch.stack([norm.to(device) for norm in torch._foreach_norm(values)]).float()
+        return torch.stack([norm.to(device) for norm in norm_each(values)]).float()
 
 
 def _ratio(part: Tensor, whole: Tensor) -> Tensor:

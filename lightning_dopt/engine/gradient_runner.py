@@ -34,7 +34,7 @@ from lightning_dopt.engine.convoy import Convoy
 from lightning_dopt.engine.nonfinite import FINITE, silence, silence_bucket
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.engine.unreached import unreached
-from lightning_dopt.flat.slots import Field, FlatGradients, Handover
+from lightning_dopt.flat.slots import Field, FlatGradients, Handover, scale_each
 
 
 def call_on_gradient(parameter: Tensor, hook: Callable[[Tensor], None]) -> RemovableHandle:
@@ -355,7 +355,7 @@ class GradientRunner:
                         views.append(memory[max(0, field.offset - start) : field.offset + field.numel - start])
                         scalars.append(factor)
         if views:
-            torch._foreach_mul_(views, scalars)
+            scale_each(views, scalars)
 
     def close(self) -> None:
         """Take the hooks off the parameters."""

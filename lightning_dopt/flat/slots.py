@@ -540,6 +540,16 @@ def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
     torch._foreach_copy_(list(targets), list(sources))
 
 
+def scale_each(targets: Sequence[Tensor], factors: Sequence[float]) -> None:
+    """Multiply each target by its factor, in few launches of a device."""
+    torch._foreach_mul_(list(targets), list(factors))
+
+
+def norm_each(tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+    """Return the L2 norm of each tensor, in few launches of a device."""
+    return torch._foreach_norm(list(tensors))
+
+
 def add_each(targets: Sequence[Tensor], terms: Sequence[Tensor], factor: float = 1.0) -> None:
     """Add each term, times a factor, to its target, in few launches of a device."""
     torch._foreach_add_(list(targets), list(terms), alpha=factor)
