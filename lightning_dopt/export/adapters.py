@@ -18,7 +18,7 @@ from lightning_dopt.pretrained import causal_lm
 
 CONFIG = "adapter_config.json"
 TRAINING = "adapter_training.json"
-"""What ``peft`` does not record: the base model's type, quantization and checksum, stop tokens, vocabulary, and the card's facts."""
+"""What ``peft`` does not record: the base's type, quantization and checksum, stop tokens, vocabulary, and the card's facts."""
 
 
 def write_training(about: Mapping[str, Any], folder: Path) -> None:

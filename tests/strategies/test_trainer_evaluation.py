@@ -342,7 +342,7 @@ def test_progress_bar_shows_the_numbers(capfd: pytest.CaptureFixture[str]) -> No
 
 @pytest.mark.skipif(not hasattr(callbacks, "EMAWeightAveraging"), reason="Lightning has it since 2.6")
 def test_weight_averaging_callback() -> None:
-    """Resume is exact with it; a warning says what it does; in the end all ranks hold the mean of the averages."""
+    """Resume is exact with it, without a warning; in the end all ranks hold the mean of the averages."""
 
     def one(rank: int, folder: Any, plan: Plan, path: Any = None) -> Any:
         trace, ema = Trace(), callbacks.EMAWeightAveraging(decay=0.5)
@@ -372,9 +372,7 @@ def test_weight_averaging_callback() -> None:
     assert torch.equal(a, b)
     assert not torch.equal(average_a, average_b)
     torch.testing.assert_close(a, (average_a + average_b) / 2, rtol=1e-6, atol=1e-6)
-    assert len(said) == 1
-    assert "rank 0's average" in said[0]
-    assert unsaid == []
+    assert said == unsaid == []
 
 
 class TwoSets(Regressor):
