@@ -101,3 +101,33 @@ def unguarded(place):
 def test_a_step_along_a_nan_ends_the_run(device):
     for message in device.run(unguarded, 2, DEVICE):
         assert message.startswith("step 6, sync 'gradients': the gradients of rank(s) 1 are not finite")
+
+
+class Prunes(Classifier):
+    """Prunes on a low rank, where the host learns of the mask only in the next step."""
+
+    def __init__(self):
+        super().__init__(plain_sgd, norm=False)
+        self.codecs = []
+
+    def on_train_batch_start(self, *_):
+        self.codecs.append(self.trainer.strategy.engine.codec_fitter.codec)
+        if self.global_step == 9:
+            weight = max(self.parameters(), key=torch.Tensor.numel)
+            keeps = weight.abs() > weight.abs().mean()
+            weight.detach().mul_(keeps)
+            self.zeros = int((~keeps).sum())
+            weight.register_hook(lambda gradient: gradient * keeps)
+
+
+def pruned(place):
+    seed_everything(0, verbose=False)
+    module = Prunes()
+    strategy = dopt.ReplicaStrategy(dopt.plans.adaptive_ddp(), link=dopt.Link(mbit=0.001), link_step_seconds=1.0)
+    place.trainer(strategy, max_steps=16).fit(module, loader(32))
+    zeros = int((max(module.parameters(), key=torch.Tensor.numel) == 0).sum())
+    return [type(module.codecs[step]).__name__ for step in (9, 11)], zeros - module.zeros
+
+
+def test_pruned_weights_stay_zero(device):
+    assert device.run(pruned, 2, DEVICE) == [(["LowRank", "Int4"], 0)] * 2
