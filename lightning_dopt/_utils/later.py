@@ -92,13 +92,16 @@ def advance() -> None:
     copies, queued = _copies[:], _queued[:]
     _copies.clear()
     _queued.clear()
+    started = []
     # Not every device has float64, which could hold all numbers in one copy.
     for kind in dict.fromkeys((value.device, value.dtype) for value, _ in queued):
         here = [(value, act) for value, act in queued if (value.device, value.dtype) == kind]
         host, wait = to_host(torch.cat([value for value, _ in here]))
-        _copies.append(_Copy(host, wait, [(value.numel(), act) for value, act in here]))
+        started.append(_Copy(host, wait, [(value.numel(), act) for value, act in here]))
     for copy in copies:
         copy.act()
+    # After an error, these must not reach the next fit of this process.
+    _copies.extend(started)
 
 
 def flush() -> None:

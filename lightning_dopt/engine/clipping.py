@@ -6,8 +6,8 @@ delivered. If they are equal, its memory stays as it is. Otherwise it keeps the 
 
 * ``(factor / usual factor) ** 2``. A factor that the code applies in every step will also apply to the rest when that arrives.
   The rest is larger than what has arrived, so the plain factor would leave several steps of a spike.
-* ``(last norm / delivered norm) ** 2``, which estimates the part that comes from earlier steps. Without it, a module that skips
-  every few steps would have no error feedback.
+* ``(2 * last norm / delivered norm) ** 2``, which estimates the part that comes from earlier steps, with room for noise. Without
+  it, a module that skips every few steps would have no error feedback.
 
 All ranks have the same mean and treat it alike, so this needs no message.
 """
@@ -103,7 +103,7 @@ class Clipping(Carried):
         factors = _ratio(used, delivered)
         self._usual = torch.where(used > 0, factors.clamp(_FALL * self._usual, _RISE * self._usual), self._usual)
         # A sparse message may have little or nothing of a tensor's spike, which then shows only in the whole.
-        earlier = _ratio(self._last_norms, delivered)
+        earlier = _ratio(self._last_norms, _FALL * delivered)
         kept = _ratio(factors, self._usual).maximum(earlier.minimum(earlier[-1])).square()
         self._last_norms = torch.where(used > 0, (kept * delivered).nan_to_num_(0.0, 0.0), self._last_norms)
         kept = torch.where(delivered == 0, kept[-1], kept)[:-1]

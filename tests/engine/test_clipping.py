@@ -157,7 +157,7 @@ def residual_of(run, name=None):
 )
 def test_clipping_in_each_step_and_regular_skips_leave_error_feedback_at_work(habit):
     found, whole = Run(PLANS["low rung"], habit=habit).run(41), Run(PLANS["low rung"]).run(41)
-    assert residual_of(found).norm() > 0.8 * residual_of(whole).norm()
+    assert residual_of(found).norm() > 0.9 * residual_of(whole).norm()
 
 
 def test_a_spike_stands_out_where_each_step_is_clipped():
