@@ -14,6 +14,7 @@ from tests.support.versions import SHARDS
     [
         ("diloco", "kill one"),
         ("compressed_ddp", "Ctrl-C"),
+        ("streaming", "one group"),
         ("gossip", "full disk"),
         pytest.param("sharded", "SIGTERM", marks=SHARDS),
     ],

@@ -18,6 +18,7 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer, seed_everything
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 import lightning_dopt as dopt
 from tests.support.broken import Processes
@@ -72,17 +73,19 @@ class Slowly(Callback):
             resource.setrlimit(resource.RLIMIT_FSIZE, (500, resource.RLIM_INFINITY))
 
 
-def fit(name: str, folder: Path, rank: int, ckpt: Path | None = None, slowly: bool = False, full: int = 0) -> None:
+def fit(
+    name: str, folder: Path, rank: int, ckpt: Path | None = None, slowly: bool = False, full: int = 0, workers: int = 0
+) -> None:
     """One run; what this rank ends with is written to ``folder``."""
+    os.setsid()  # as under torchrun, a rank and its loader's workers are one process group
     seed_everything(1, verbose=False)
     points = ModelCheckpoint(folder, filename="last", every_n_train_steps=EVERY, enable_version_counter=False)
     callbacks = [points, OnExceptionCheckpoint(str(folder), "stopped"), *([Slowly(full)] if slowly else [])]
     fitter = trainer(STRATEGIES[name](), RANKS, max_steps=STEPS, callbacks=callbacks)
     module = Module()
     strict = ckpt and "weights_only" in inspect.signature(fitter.fit).parameters  # since Lightning 2.6
-    fitter.fit(
-        module, regression(4 * RANKS * 12, shuffle=True), ckpt_path=ckpt, **({"weights_only": True} if strict else {})
-    )
+    loader = DataLoader(regression(4 * RANKS * 12).dataset, 4, shuffle=True, num_workers=workers)
+    fitter.fit(module, loader, ckpt_path=ckpt, **({"weights_only": True} if strict else {}))
     held = [p.to_local() if hasattr(p, "to_local") else p for p in module.parameters()]
     torch.save([p.detach().cpu() for p in held if not p.is_meta], folder / f"end{rank}")
 
@@ -106,7 +109,11 @@ class Trials:
         """
         folder = Path(tempfile.mkdtemp(prefix="chaos"))
         full = self.random.randrange(EVERY + 1, STEPS - EVERY) if event == "full disk" else 0
-        with Processes(lambda rank: fit(name, folder, rank, slowly=True, full=full), RANKS) as processes:
+        # The limit that stands for a full disk would also hit the shared memory of workers.
+        workers = 0 if full else self.random.choice((0, 1, 2))
+        with Processes(
+            lambda rank: fit(name, folder, rank, slowly=True, full=full, workers=workers), RANKS
+        ) as processes:
             deadline = time.monotonic() + TIMEOUT + GRACE
             while not (folder / "last.ckpt").exists() and time.monotonic() < deadline:
                 time.sleep(0.005)
@@ -128,7 +135,11 @@ class Trials:
             and f"rank(s) {victim}" not in other.text
         ):
             return f"rank {1 - victim} does not name rank {victim}: {other.errors}"
-        told = event in ("SIGTERM", "Ctrl-C") and (folder / "stopped.ckpt").exists()
+        if codes[0] == 0 and not (folder / "end0").exists():
+            return "an unfinished run has reported success"
+        if event in STOPS and any("DataLoader worker" in one.text for one in ended.values()):
+            return "the signal has ended the workers of a loader"
+        told = event in STOPS and (folder / "stopped.ckpt").exists()
         return (
             "" if event == "pause" else self._finished(name, folder, folder / ("stopped.ckpt" if told else "last.ckpt"))
         )
@@ -157,10 +168,10 @@ def _kill_one(pids: list[int], victim: int) -> None:
     os.kill(pids[victim], signal.SIGKILL)
 
 
-def _to_all(which: signal.Signals) -> Callable[[list[int], int], None]:
+def _to_all(which: signal.Signals, kill: Callable[[int, int], None] = os.kill) -> Callable[[list[int], int], None]:
     def send(pids: list[int], victim: int) -> None:
         for pid in pids:
-            os.kill(pid, which)
+            kill(pid, which)
 
     return send
 
@@ -171,11 +182,16 @@ def _pause(pids: list[int], victim: int) -> None:
     os.kill(pids[victim], signal.SIGCONT)
 
 
+STOPS: dict[str, Callable[[list[int], int], None]] = {
+    "SIGTERM": _to_all(signal.SIGTERM),
+    "groups": _to_all(signal.SIGTERM, os.killpg),
+    "one group": lambda pids, victim: os.killpg(pids[victim], signal.SIGTERM),
+    "Ctrl-C": _to_all(signal.SIGINT, os.killpg),
+}
 EVENTS: dict[str, Callable[[list[int], int], None]] = {
     "kill one": _kill_one,
     "kill all": _to_all(signal.SIGKILL),
-    "SIGTERM": _to_all(signal.SIGTERM),
-    "Ctrl-C": _to_all(signal.SIGINT),
+    **STOPS,
     "pause": _pause,
     "full disk": lambda pids, victim: None,
 }
