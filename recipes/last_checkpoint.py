@@ -11,8 +11,8 @@ from typing_extensions import override
 
 from lightning_dopt.checkpoints.resume import has_stages
 from lightning_dopt.comm.reminder import say
-from lightning_dopt.lightning import LightningModule, ModelCheckpoint, SIGTERMException, Trainer
-from lightning_dopt.processes.stop_signal import TERMINATED
+from lightning_dopt.lightning import LightningModule, ModelCheckpoint, SIGTERMException, Trainer, _private
+from lightning_dopt.processes.stop_signal import INTERRUPTED, TERMINATED, set_status
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.tools import check_choice, check_int
 
@@ -21,7 +21,7 @@ from ._common.length import WholeRun
 
 
 class LastCheckpoint(ModelCheckpoint):
-    """Writes ``last.ckpt`` every few steps, after SIGTERM, and when training ends.
+    """Writes ``last.ckpt`` every few steps, after SIGTERM or Ctrl-C, and when training ends.
 
     ``ModelCheckpoint(save_last=True)`` alone writes a second copy of each checkpoint, or none of the last steps.
 
@@ -51,13 +51,14 @@ class LastCheckpoint(ModelCheckpoint):
         self._compared: tuple[int, float] | None = None
         self._handles_signal = False
         self._announces_signal = False
-        self._signaled = False
+        self._signal = 0
         self._step = 0
 
     @override
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Let a recipe refuse the checkpoint of another run before it is loaded."""
         super().setup(trainer, pl_module, stage)
+        _private.protect_loader_workers()
         if stage == "fit" and isinstance(pl_module, WholeRun):
             pl_module.resume.look_ahead(pl_module, os.path.join(str(self.dirpath), "last.ckpt"))
 
@@ -78,32 +79,38 @@ class LastCheckpoint(ModelCheckpoint):
 
     @override
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Handle SIGTERM for Lightning's own strategies, such as DDP, whose ranks would stop at different steps.
+        """Handle signals for Lightning's own strategies, such as DDP, whose ranks would stop at different steps.
 
-        Lightning restores the handler after ``fit``. The strategies of this package save and stop by themselves.
+        Lightning restores the handlers after ``fit``. The strategies of this package save and stop by themselves.
         """
         super().on_train_start(trainer, pl_module)
         self._handles_signal = not isinstance(trainer.strategy, BaseStrategy)
         self._announces_signal = trainer.local_rank == 0
-        self._signaled = False
+        self._signal = 0
         self._step = trainer.global_step
         if self._handles_signal and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, self._on_signal)
+            if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+                signal.signal(signal.SIGINT, self._on_signal)
 
     def _on_signal(self, signum: int, frame: object) -> None:
-        if not self._signaled and self._announces_signal:
-            say(TERMINATED)
-        self._signaled = True
+        if signum == self._signal == signal.SIGINT:
+            raise KeyboardInterrupt
+        if not self._signal and self._announces_signal:
+            say(INTERRUPTED if signum == signal.SIGINT else TERMINATED)
+        self._signal = signum
 
     @override
     def on_train_batch_end(self, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
-        """Save if it is time to. After SIGTERM on any rank, all save and stop when the optimizer has stepped."""
+        """Save if it is time to. After a signal on any rank, all save and stop when the optimizer has stepped."""
         super().on_train_batch_end(trainer, *args, **kwargs)
         stepped = trainer.global_step > self._step
         self._step = trainer.global_step
-        if self._handles_signal and stepped and trainer.strategy.reduce_boolean_decision(self._signaled, all=False):
+        if self._handles_signal and stepped and trainer.strategy.reduce_boolean_decision(bool(self._signal), all=False):
             self._save(trainer)
-            raise SIGTERMException
+            stop = KeyboardInterrupt() if self._signal == signal.SIGINT else SIGTERMException()
+            set_status(stop, trainer.local_rank)
+            raise stop
 
     @override
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

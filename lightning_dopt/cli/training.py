@@ -37,7 +37,6 @@ from lightning_dopt.lightning import (
     StrategyRegistry,
     TorchCheckpointIO,
     Trainer,
-    _private,
 )
 from lightning_dopt.processes import launcher
 from lightning_dopt.processes.stop_signal import set_status
@@ -220,7 +219,6 @@ class DoptCLI(LightningCLI):
             *self._reporting(),
             outcome,
         ]
-        _private.protect_loader_workers()  # a recipe also saves after SIGTERM under Lightning's own strategies
         lock = experiment.FolderLock()
         trainer.callbacks.insert(0, lock)
         try:

@@ -153,9 +153,3 @@ else:
         os.kill(os.getpid(), signal.SIGSTOP)
         if tree is not None:
             tree.send(signal.SIGCONT)
-
-
-def leave_group() -> None:
-    """Keep the signals for this process's group away from it."""
-    if sys.platform != "win32":
-        os.setpgid(0, 0)

@@ -17,7 +17,6 @@ from lightning.pytorch import Trainer
 from lightning_dopt.comm import plain
 from lightning_dopt.data import PartitionSampler, replica_of
 from lightning_dopt.strategies.link import has_other_machines
-from lightning_dopt_command.system import tree
 
 from .errors import InputError
 from .wording import listed
@@ -201,8 +200,3 @@ class Shares:
         """
         padding = torch.full((max(1, self.largest_share) - len(self.own),), PAD)
         return PartitionSampler(torch.cat([self.own, padding]), shuffle=False)
-
-
-def leave_process_group(worker: int) -> None:
-    """A ``worker_init_fn``: SIGTERM to a job's process group would kill a loader's workers before the ranks have saved."""
-    tree.leave_group()

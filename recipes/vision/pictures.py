@@ -34,7 +34,6 @@ from .._common.data_sharing import (
     can_compare,
     gather,
     has_unseen_replicas,
-    leave_process_group,
     on_every_rank,
 )
 from .._common.data_weights import DataWeights, id_of_file
@@ -429,7 +428,6 @@ class PictureFolder(DividedData):
             num_workers=workers,
             multiprocessing_context=start_method(workers),
             pin_memory=self.trainer.strategy.root_device.type == "cuda",
-            worker_init_fn=leave_process_group,
             **options,
         )
 

@@ -1,4 +1,4 @@
-"""A recipe's folder belongs to one run at a time."""
+"""A recipe's folder belongs to one run at a time, and has its last step after a signal."""
 
 import os
 import signal
@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 from lightning.pytorch.demos.boring_classes import BoringModel
+from torch.utils.data import DataLoader
 
 from tests.support.forked import Forked
 
@@ -25,8 +26,10 @@ class Task(BoringModel):
             os.fork()  # a process that outlives its rank
             Path("waiting").touch()
             time.sleep(1000)
-        if os.environ.get("DO") == "stop":
-            signal.raise_signal(signal.SIGTERM)
+        if os.environ["DO"].startswith("SIG"):
+            batches = iter(DataLoader(range(9), num_workers=1))
+            os.killpg(os.getpid(), getattr(signal, os.environ["DO"]))
+            assert len(list(batches)) == 9
 
 
 def fit(folder, *words, do=""):
@@ -53,6 +56,7 @@ def test_a_second_run_is_refused_until_the_first_is_killed(strategy, tmp_path):
         os.killpg(first.pid, signal.SIGKILL)
 
 
-def test_a_stop_is_no_success_under_lightnings_own_strategies(tmp_path):
-    assert fit(tmp_path, do="stop").wait() == 143
+@pytest.mark.parametrize(("name", "status"), [("SIGTERM", 143), ("SIGINT", 1)])
+def test_a_stop_saves_and_is_no_success_under_lightnings_own_strategies(name, status, tmp_path):
+    assert fit(tmp_path, do=name).wait() == status
     assert torch.load(tmp_path / "runs/a/checkpoints/last.ckpt")["global_step"] == 1
