@@ -52,18 +52,19 @@ EXTENSIONS = {
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
 CEILINGS = {
-    "core": 44_908,
-    "hosted runs": 16_558,
-    "tools": 14_042,
+    "core": 44_100,
+    "hosted runs": 16_420,
+    "tools": 12_560,
     "split models": 10_715,
-    "command": 9_915,
-    "other research": 8_368,
-    "other loops": 2_860,
-    "lists of names": 679,
+    "command": 9_960,
+    "other research": 8_360,
+    "other loops": 2_850,
+    "migrations": 740,
+    "lists of names": 470,
 }
 """The most lines of code in each part; docstrings and comments are free. To raise one, lower another."""
-ALL_LINES = 108_045
-"""The 105,990 lines of 0.7.0, and 2,055 for 0.8.0."""
+ALL_LINES = 106_175
+"""The most that all ceilings may add up to."""
 CORE_CALLBACKS = {("callbacks", f"low_rank{part}") for part in ("", "_checks", "_files", "_start")}
 _FAMILIES = "asynchronous bilevel elastic local_learning pipeline sequence_parallel sharded sites zeroth_order"
 FAMILIES = _FAMILIES.split()

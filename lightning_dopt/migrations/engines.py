@@ -15,6 +15,7 @@ from lightning_dopt.engine.resolved import resolved
 from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.plan import Plan
+from lightning_dopt.strategies.bilevel.runtime.plan import BilevelPlan
 
 
 def for_plan(state: State, plan: Plan) -> State:
@@ -32,9 +33,15 @@ def _has_same_syncs(stored: Any, plan: Plan) -> bool:
     """
     then, now = stored.get("arguments", {}), identity(plan)["arguments"]
     syncs = [sync["arguments"] for sync in then.get("syncs", [])]
+    if isinstance(plan, BilevelPlan):
+        levels = plan.levels()
+        has_same_options = (
+            difference(stored | {"arguments": then | {name: now[name] for name in levels}}, plan, "") is None
+        )
+        return has_same_options and all(_has_same_syncs(then.get(name, {}), each) for name, each in levels.items())
     if len(syncs) != len(plan.syncs) or _within(stored) != plan.within:
         return False
-    if _classes(then.get("corrections", [])) != _classes(now["corrections"]):
+    if _classes(then.get("corrections", [])) != _classes(now.get("corrections", [])):
         return False
     # Matrix steps have come to leave out tables, which another sync of the plan then sends.
     has_matrix_steps = any(isinstance(correction, MatrixStep) for correction in plan.corrections)
@@ -77,6 +84,8 @@ def for_engine(state: State, engine: Engine) -> State:
     fitted = for_plan(state, plan)
     if fitted is state:
         return state
+    if isinstance(plan, BilevelPlan):  # the engines of its levels have the state, and come here in turn
+        return _with_present_lanes(fitted, engine)
     _say(
         engine,
         f"the checkpoint is of an earlier release with another plan ({change(stored, plan)}); each replica keeps its weights "

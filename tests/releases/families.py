@@ -156,3 +156,11 @@ def fit(name, folder, resume):
         run.fit(module, ckpt_path=path if resume else None)
     tensors = [t.to_local() if hasattr(t, "to_local") else t for _, t in sorted(module.state_dict().items())]
     return [round(weight, 7) for t in tensors for weight in t.flatten().tolist()]
+
+
+def loss(name, weights):
+    """The loss of a family's module with the weights that `fit` has returned."""
+    module = FAMILIES[name].make()[0]
+    torch.nn.utils.vector_to_parameters(torch.tensor(weights), [p for _, p in sorted(module.named_parameters())])
+    batch = batches().dataset.tensors
+    return (module.upper_loss(batch) if isinstance(module, Decay) else module.training_step(batch, 0)).item()

@@ -36,6 +36,10 @@ def test_the_version_is_written_alike_everywhere():
     assert f"\n## {dopt.__version__}" in (root / "CHANGELOG.md").read_text()
 
 
+OTHER_PLANS_OF_FAMILIES = {"replica", "hyperparameters", "pipeline", "bilevel"}
+"""In format 0, the same call has made another plan, whose own state begins again."""
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", families.FAMILIES)
 def test_frozen_checkpoints_end_at_the_weights_of_their_run(name, tmp_path):
@@ -49,13 +53,18 @@ def test_frozen_checkpoints_end_at_the_weights_of_their_run(name, tmp_path):
         zipfile.ZipFile(FROZEN / f"format{version}" / f"{name}.zip").extractall(tmp_path / str(version))
 
     def job(rank):
-        return [families.fit(name, tmp_path / str(version), resume=True) for version in versions]
+        with warnings.catch_warnings():
+            warnings.filterwarnings("error", ".*continues from its mean model")  # each replica must keep its own
+            return [families.fit(name, tmp_path / str(version), resume=True) for version in versions]
 
     ends = on_ranks(job, family.ranks, timeout=110)
     for k, version in enumerate(versions):
         expected = json.loads((tmp_path / str(version) / "weights.json").read_text())
         for own, then in zip(ends, expected, strict=True):
-            assert own[k] == pytest.approx(then, abs=1e-5), f"format {version}"
+            if version == 0 and name in OTHER_PLANS_OF_FAMILIES:
+                assert families.loss(name, own[k]) < 1.5 * families.loss(name, then)
+            else:
+                assert own[k] == pytest.approx(then, abs=1e-5), f"format {version}"
 
 
 ENGINES = [(v, name) for v in FORMATS for name in states.ENGINES] + [(0, "kappa")]
