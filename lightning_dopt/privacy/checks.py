@@ -24,7 +24,7 @@ _CALLBACKS = {
     "RunStatus",
 }
 """Callbacks that use only private gradients, weights, times and validation, or only print. Our others are refused."""
-_INTERNAL = {"AfterCallbacks", "BeforeCallbacks", "Opening", "Outcome", "RunLog", "Tracking"}
+_INTERNAL = {"AfterCallbacks", "BeforeCallbacks", "FolderLock", "Opening", "Outcome", "RunLog", "Tracking"}
 """Callbacks that ``ReplicaStrategy`` and ``dopt fit`` add. They read no samples."""
 _TUNERS = {"LearningRateFinder", "BatchSizeFinder"}
 

@@ -62,7 +62,7 @@ def train(folder: Path) -> None:
 def start_pod(pod: int, port: int, folder: Path) -> Forked:
     command = [sys.executable, "-m", "torch.distributed.run", "--nnodes=2", "--max-restarts=100", "--rdzv-backend=c10d"]
     command += [f"--rdzv-endpoint=127.0.0.1:{port}", "--local-addr=127.0.0.1", "--monitor-interval=0.1"]
-    command += [f"--rdzv-conf=is_host={int(pod == 0)},keep_alive_interval=1", __file__, str(folder)]
+    command += [f"--rdzv-conf=is_host={int(pod == 0)}", __file__, str(folder)]
     environment = os.environ | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "POD": str(pod)}
     with (folder / f"pod{pod}.log").open("a") as log:
         return Forked(command, environment, folder, log, log, start_new_session=True)

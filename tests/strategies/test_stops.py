@@ -91,7 +91,8 @@ def test_a_single_rank_saves(strategy: str, number: int, tmp_path: Path) -> None
 
 
 @SIGNALS
-def test_forked_ranks_save(number: int, tmp_path: Path) -> None:
+def test_forked_ranks_save(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cuda, "_is_in_bad_fork", bool)  # Lightning forks a fork of this process
     event = At(0, lambda: os.kill(os.getpid(), number))
     with Processes(lambda rank: fit(tmp_path, event, "slow_link_notebook", 2), 1, environment=no_environment) as one:
         (ended,) = one.join(LIMIT).values()

@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 
 def position_of(
-    step: int, epochs: float, max_steps: float, max_epochs: int, epoch_steps: float, is_last: bool
+    step: int, epochs: float, max_steps: float, max_epochs: float, epoch_steps: float, is_last: bool
 ) -> float:
     """Return the position of schedules that were built for epochs of ``epoch_steps``. A limit of 0 means that there is none."""
     if not (max_epochs and epoch_steps):

@@ -378,6 +378,13 @@ def test_workers_that_end_in_disorder_are_started_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_run_that_all_workers_have_left_is_no_success() -> None:
+    workers = Workers([sys.executable, "-c", "raise SystemExit(143)"], [0], 1, "http://x:1", None, 1)
+    assert workers.run() == 1
+    assert not workers.restarts[0]
+
+
+@pytest.mark.slow
 def test_workers_are_given_up_after_a_while() -> None:
     said: list[str] = []
     workers = Workers([sys.executable, "-c", "raise SystemExit(3)"], [0], 1, "http://x:1", None, 1)
