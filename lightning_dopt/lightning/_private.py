@@ -24,7 +24,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.patch import patch, patched, wrap
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import (
+from lightning_dopt.lightning import (  # type: ignore[attr-defined]
     PACKAGE,
     CheckpointConnector,
     ModelCheckpoint,
@@ -114,7 +114,7 @@ def protect_loader_workers() -> None:
 
     @functools.wraps(usual)
     def start(process: Any) -> None:
-        target = getattr(process, "_target", None)
+        target: Any = getattr(process, "_target", None)
         names = list(inspect.signature(target).parameters) if getattr(target, "__name__", "") == "_worker_loop" else []
         if "init_fn" not in names[: len(process._args)]:
             usual(process)
