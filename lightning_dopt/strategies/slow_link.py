@@ -15,10 +15,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import TrainerFn, _private, rank_zero_info
 from lightning_dopt.outer import Outer, Pooled
 from lightning_dopt.strategies.base import machines
-from lightning_dopt.strategies.base.keywords import (
-    PooledOptions,
-    SlowLinkOptions,
-)
+from lightning_dopt.strategies.base.keywords import SlowLinkOptions
 from lightning_dopt.strategies.base.replicas import SLOW_LINK
 from lightning_dopt.strategies.replica import ReplicaStrategy
 
@@ -34,8 +31,6 @@ _OF_THE_PLAN = (
     "outer_momentum",
     "scale_tables",
 )
-_ABSENT = None
-"""The default of ``options.pop``. With a literal there, jsonargparse would write the option into every saved configuration."""
 
 
 class SlowLinkStrategy(ReplicaStrategy):
@@ -66,15 +61,15 @@ class SlowLinkStrategy(ReplicaStrategy):
             means the devices of a node if there are several nodes, and 1 otherwise.
         outer: The rule, if not ``BoundedNesterov()``: its constants, the roles of parameters, the kind of the optimizer.
         scale_tables: Whether embedding tables get longer steps of Adam, which makes up for the averaging of replicas.
+        outer_lr: Selects the rule of streaming DiLoCo, with this outer rate; 0.7 if only ``outer_momentum`` is given.
+        outer_momentum: Selects that rule too, with this outer momentum; 0.5 if only ``outer_lr`` is given.
         evaluate: The model that is validated; see :class:`ReplicaStrategy`.
         offload: Whether the state of rounds is kept in main memory; see :class:`ReplicaStrategy`.
-        **options: Those of :class:`ReplicaStrategy`, except ``plan``; ``outer_lr`` and ``outer_momentum``, which select the rule
-            of streaming DiLoCo.
+        **options: Those of :class:`ReplicaStrategy`, except ``plan``.
 
     See :func:`lightning_dopt.plans.slow_link` for the method and its sources.
     """
 
-    _popped_options = ("outer_lr", "outer_momentum")
     _can_be_single = True
 
     @classmethod
@@ -85,7 +80,7 @@ class SlowLinkStrategy(ReplicaStrategy):
             return None
         if cls not in (SlowLinkStrategy, PooledStrategy):
             raise RefusalError(f"{cls.__name__}: derive it from SiteStrategy to train under `dopt host` or `dopt join`")
-        options.pop("within", _ABSENT)  # all devices of a machine are one site
+        options.pop("within", None)  # all devices of a machine are one site
         method = plans.pooled if cls is PooledStrategy else plans.slow_link
         of_plan = {name: options.pop(name) for name in _OF_THE_PLAN if name in options}
         return hosting.current().site_strategy(cls.__name__, method(*args, **of_plan), options)
@@ -101,13 +96,13 @@ class SlowLinkStrategy(ReplicaStrategy):
         within: int | Literal["auto"] = SLOW_LINK.within,
         outer: Outer | None = None,
         scale_tables: bool = True,
+        outer_lr: float | None = None,
+        outer_momentum: float | None = None,
         evaluate: Literal["auto", "consensus", "anchor", "local"] = SLOW_LINK.evaluate,
         offload: Offload = SLOW_LINK.offload,
         **options: Unpack[SlowLinkOptions],
     ) -> None:
         _private.let_take_mps(SlowLinkStrategy)
-        outer_lr = options.pop("outer_lr", _ABSENT)
-        outer_momentum = options.pop("outer_momentum", _ABSENT)
         plan = plans.slow_link(
             sync_every,
             fragments=fragments,
@@ -205,7 +200,7 @@ class PooledStrategy(SlowLinkStrategy):
         within: int | Literal["auto"] = SLOW_LINK.within,
         evaluate: Literal["auto", "consensus", "anchor", "local"] = SLOW_LINK.evaluate,
         offload: Offload = SLOW_LINK.offload,
-        **options: Unpack[PooledOptions],
+        **options: Unpack[SlowLinkOptions],
     ) -> None:
         super().__init__(
             sync_every,
@@ -215,8 +210,10 @@ class PooledStrategy(SlowLinkStrategy):
             codec=codec,
             within=within,
             outer=Pooled(lr),
-            # This rule ignores the option. Passing it keeps jsonargparse from offering it.
+            # This rule ignores these options. Passing them keeps jsonargparse from offering them.
             scale_tables=True,
+            outer_lr=None,
+            outer_momentum=None,
             evaluate=evaluate,
             offload=offload,
             **options,

@@ -434,8 +434,9 @@ def test_fit_on_two_processes(tmp_path: Path) -> None:
     options = TASK.replace("lightning.pytorch.demos.boring_classes.BoringModel", "mine.Mine").split()
     short = ["--trainer.max_steps=4", "--trainer.limit_val_batches=1", "--trainer.devices=2"]
     environment = {k: v for k, v in os.environ.items() if k not in ("LOCAL_RANK", "PYTHONPATH")}
+    strategy = ["--trainer.strategy=diloco", "--trainer.strategy.sync_every=2"]
     done = subprocess.run(
-        [str(script), "fit", *options, *short, "--trainer.strategy=diloco", "--trainer.enable_progress_bar=false"],
+        [str(script), "fit", *options, *short, *strategy, "--trainer.enable_progress_bar=false"],
         cwd=tmp_path,
         env=environment,
         capture_output=True,

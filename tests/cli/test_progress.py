@@ -134,7 +134,7 @@ def test_a_stopped_run_prints_the_command_that_finishes_it(do, status, how, save
     ("strategy", "sent"),
     [
         ("ddp", "~1.06 kB"),  # 4 steps of 66 floats
-        *((name, r"[\d.]+ k?B") for name in ("diloco_notebook", "sharded", "async_gossip", "zeroth_order")),
+        *((name, r"[\d.]+ k?B") for name in ("gossip_notebook", "sharded", "async_gossip", "zeroth_order")),
     ],
 )
 def test_each_kind_of_strategy_ends_with_its_bytes(strategy, sent, tmp_path):

@@ -74,7 +74,7 @@ def test_no_module_unpickles_what_peers_send() -> None:
 @pytest.mark.slow
 def test_broadcast_and_gather() -> None:
     def job(rank: int) -> tuple[object, object]:
-        fitter = trainer("local_sgd", max_epochs=1)
+        fitter = trainer("local_sgd", max_epochs=2)
         fitter.fit(Regressor(), regression())
         told = fitter.strategy.broadcast({"rank": rank}, src=1)
         return told, plain.all_gather("x" * rank)

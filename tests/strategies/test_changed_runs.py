@@ -155,7 +155,7 @@ def test_ranks_in_cyclic_order_are_not_taken_for_machines():
     def job(rank):
         os.environ.update(NODE_RANK=str(rank % 2), LOCAL_RANK=str(rank // 2))
         by_default = [*map(train, ("slow_link", "gossip", "compressed_ddp")), attach()]
-        as_asked = [train(dopt.DiLoCoStrategy(within=2)), attach(within=2)]
+        as_asked = [train(dopt.DiLoCoStrategy(2, within=2)), attach(within=2)]
         return by_default, as_asked, train(dopt.GossipStrategy(within=1))
 
     assert on_ranks(job, 4, timeout=200)[0] == ([(1, True)] * 4, [(2, True)] * 2, (1, False))

@@ -181,8 +181,8 @@ def test_notebook(script: Path, expected: Tensor, tmp_path: Path, monkeypatch: p
     """Forked processes work, and starting the script again is refused with a way out."""
     monkeypatch.setattr(sys, "ps1", ">>> ", raising=False)
     monkeypatch.setattr(accelerator_connector, "_IS_INTERACTIVE", True)
-    by_name = forked(script, tmp_path / "name", 1, no_environment, "", 2, 1, "diloco_notebook")
-    assert not torch.equal(by_name, expected)  # its default of 500 steps
+    by_name = forked(script, tmp_path / "name", 1, no_environment, "", 2, 1, "slow_link_notebook")
+    assert not torch.equal(by_name, expected)
     assert torch.equal(forked(script, tmp_path / "fork", 1, no_environment, "fork", 2, 1), expected)
     with pytest.raises(
         AssertionError, match=r"RefusalError: DiLoCoStrategy\(start_method='popen'\): a notebook cannot be"

@@ -12,7 +12,7 @@ from lightning_dopt_command.units import as_bytes
 from tests.support.nodes import listening, place
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, trainer
 
-STEPS = 6
+STEPS = 10
 MODEL = 4 * 6001
 
 

@@ -261,7 +261,7 @@ def test_what_is_refused_when_training_starts() -> None:
             with pytest.raises(ValueError, match="^ranks 0 and 1 have different " + words):
                 trainer(ReplicaStrategy(plan=plan), max_epochs=1).fit(module, regression())
         # and the processes are still fit for work
-        trainer("local_sgd", max_epochs=1).fit(Regressor(), regression())
+        trainer("local_sgd", max_epochs=2).fit(Regressor(), regression())
 
     on_ranks(job)
 
@@ -273,7 +273,7 @@ def test_a_fit_leaves_no_connections_and_threads_behind() -> None:
     def job(rank: int) -> list[tuple[int, int]]:
         used = []
         for _ in range(4):
-            for strategy in ("diloco", "gossip"):
+            for strategy in (dopt.DiLoCoStrategy(2), "gossip"):
                 trainer(strategy, max_epochs=1).fit(Regressor(), regression())
             used.append(use())
         return used

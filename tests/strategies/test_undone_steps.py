@@ -2,7 +2,6 @@
 
 import copy
 import os
-import warnings
 
 import pytest
 import torch
@@ -95,18 +94,15 @@ def test_written_weights_stay(name, ranks):
 
 
 def between_neighbors(world):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        distance = float((fit(world, plans.noloco(4), Resets(9), 20) - 0.25).abs().max())
-        fit(world, plans.relay_sgd(), Resets(6), 8)
+    distance = float((fit(world, plans.noloco(4), Resets(9), 20) - 0.25).abs().max())
+    fit(world, plans.relay_sgd(), Resets(6), 8)
+    with pytest.raises(ValueError, match="weights were written outside the optimizer, and Extragradient"):
         fit(world, plans.masha(), Resets(6), 8)
-    return distance, [str(each.message) for each in caught if "written" in str(each.message)]
+    return distance
 
 
-def test_outer_steps_between_neighbors_start_again_and_what_cannot_is_named(ranks):
-    distance, (reference,) = ranks(between_neighbors, 3)[0]
-    assert distance < 1e-6
-    assert "Extragradient" in reference
+def test_outer_steps_between_neighbors_start_again_and_what_cannot_is_refused(ranks):
+    assert ranks(between_neighbors, 3)[0] < 1e-6
 
 
 def resumed(world, name, folder):

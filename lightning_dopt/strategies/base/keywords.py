@@ -56,17 +56,10 @@ class PlanOptions(FixedRankOptions, total=False):
     sync_dist: Literal["logged", "always"]
 
 
-class PooledOptions(PlanOptions, total=False):
-    """The further options of ``PooledStrategy``."""
+class SlowLinkOptions(PlanOptions, total=False):
+    """The further options of ``SlowLinkStrategy`` and ``PooledStrategy``."""
 
     link: Link | None
-
-
-class SlowLinkOptions(PooledOptions, total=False):
-    """The further options of ``SlowLinkStrategy``."""
-
-    outer_lr: float | None
-    outer_momentum: float | None
 
 
 class OptionsButWithin(PlanOptions, total=False):

@@ -62,7 +62,6 @@ def options_of(cls: type) -> set[str] | None:
             continue
         parameters = list(inspect.signature(vars(base)["__init__"]).parameters.values())[1:]
         names |= {p.name for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)}
-        names |= set(vars(base).get("_popped_options", ()))
         names -= set(getattr(cls, "_fixed_options", ()))
         if all(p.kind is not p.VAR_KEYWORD for p in parameters):
             return names
