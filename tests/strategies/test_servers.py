@@ -127,7 +127,7 @@ def test_an_explicit_plan_keeps_its_replicas_and_warns_once():
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda: "one_bit_adam", ["sends 6 of this run's 6 steps uncompressed; set dense_steps=2"]),
+        (lambda: "one_bit_adam", ["sends 10 of this run's 10 steps uncompressed; set dense_steps=2"]),
         (lambda: dopt.OneBitAdamStrategy(dense_steps=2), []),
         (lambda: "async_local", ["may end worse than on one machine; use local_steps="]),
     ],
