@@ -119,7 +119,7 @@ def commands() -> str:
     """The overview of ``dopt``, and a section with the help of each command that is not Lightning's."""
     import lightning_dopt_command as dopt
 
-    sections = [f"## Commands\n\n```text\n{dopt.HELP}\n```"]
+    sections = [f"## Commands\n\n```text\n{dopt.dispatch.HELP}\n```"]
     for name in sorted(set(dopt.COMMANDS) - set(dopt.LIGHTNING)):
         printed = io.StringIO()
         with mock.patch.dict(os.environ, COLUMNS="110"), contextlib.redirect_stdout(printed):
