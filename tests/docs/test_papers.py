@@ -6,6 +6,7 @@ import shlex
 import sys
 from collections import Counter
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from lightning.pytorch.strategies import StrategyRegistry
@@ -107,7 +108,8 @@ def calls(command, thing):
             sys.setprofile(None)
             mark.touch()
 
-    with open("log", "w") as log:
+    # Two steps end within the first round of most methods.
+    with open("log", "w") as log, mock.patch("lightning_dopt.strategies.base.checks.refuse_silence"):
         sys.setprofile(watch)  # forks keep it
         try:
             program = Forked([sys.executable, "-m", "lightning_dopt.cli", *words[1:]], stdout=log, stderr=log)
