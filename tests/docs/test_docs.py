@@ -160,9 +160,7 @@ def test_sources_name_pages_that_exist() -> None:
         for page in re.findall(r'"measurements" / "(\w+\.md)"', path.read_text())
     ]
     assert named
-    # This citation is a part of a released default, that of Candidate(exponent=...). Its address redirects.
-    missing = [(path.name, page.removeprefix("docs/")) for path, page in named if not (ROOT / page).exists()]
-    assert missing == [("evidence.py", "measurements/local_updates.md")]
+    assert not [(path.name, page) for path, page in named if not (ROOT / page).exists()]
 
 
 def test_old_addresses_lead_to_pages() -> None:
