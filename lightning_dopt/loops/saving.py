@@ -81,6 +81,7 @@ def replica_state(run: RunState) -> State:
         "unstepped": run.driver.left_out,
         "scaler": scaler_state,
         "rng": rng.rng_state(),
+        "copies": run.driver.copies.state_dict(),
         "step": run.step,
     }
 
@@ -89,6 +90,7 @@ def load_replica_state(run: RunState, state: State) -> None:
     """Load the result of :func:`replica_state`."""
     _load_weights_and_optimizers(run, state)
     run.engine.load_state_dict(state["engine"])
+    run.driver.copies.load_state_dict(state.get("copies", []))
     if run.driver.scaler and state["scaler"]:
         run.driver.scaler.load_state_dict(state["scaler"])
     rng.set_rng_state(state["rng"])

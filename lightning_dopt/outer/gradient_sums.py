@@ -137,6 +137,10 @@ class GradientSums:
                     raise RefusalError(
                         f"pooled: follows the schedule of {kind}; create it with its peak rate as lr=..."
                     )
+                for _, parameter in held if optimizer.state else ():
+                    # A wrapper such as Lookahead adds to the state. Torch cannot load one that it has not begun itself.
+                    if "step" not in optimizer.state.get(parameter, ("step",)):
+                        del optimizer.state[parameter]
                 rate = float(group["lr"])
                 decay = 0.0 if _decays_by_gradient(optimizer, group) else rate * (group.get("weight_decay") or 0.0)
                 for total, _ in held:

@@ -41,6 +41,9 @@ CHOSEN = [
     Habits(saving="apart", reads="late", fixed="huge", norm="batch", method="fast_gossip"),
     Habits(saving="emptied", reads="kept", wrapper="lookahead", front="tied", method="slow_link"),
     Habits(saving="apart", signal="rare", method="powersgd"),
+    Habits(saving="apart", buffer="teacher", method="gossip"),
+    Habits(wrapper="lookahead", method="pooled"),
+    Habits(wrapper="lookahead", front="sparse", norm="batch", optimizer="sgd", accumulate="2", method="gossip"),
 ]
 
 

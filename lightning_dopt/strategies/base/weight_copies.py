@@ -64,6 +64,28 @@ class CopiesOfWeights:
                     places.append((parameter, key))
         return places
 
+    def _identities(self) -> dict[tuple[int, int], tuple[int, int]]:
+        """Return the identities of each optimizer and its parameters, by their indices."""
+        return {
+            (k, index): (id(optimizer), id(parameter))
+            for k, optimizer in enumerate(_with_wrapped(self.optimizers))
+            for index, parameter in enumerate(parameters_of(optimizer))
+        }
+
+    def state_dict(self) -> list[list[Any]]:
+        """Return the verdicts so far. A resumed run cannot repeat them, since training leaves a copy behind."""
+        indices = {identity: place for place, identity in self._identities().items()} if self._is_copy else {}
+        return [
+            [*indices[each[:2]], each[2], verdict] for each, verdict in self._is_copy.items() if each[:2] in indices
+        ]
+
+    def load_state_dict(self, verdicts: list[list[Any]]) -> None:
+        """Take the verdicts of :meth:`state_dict`."""
+        identities = self._identities()
+        for k, index, key, verdict in verdicts:
+            if (k, index) in identities:
+                self._is_copy[(*identities[k, index], key)] = verdict
+
     def has_any(self, optimizer: Optimizer) -> bool:
         """Whether an optimizer keeps copies of the weights."""
         return any(map(self._places, _with_wrapped([optimizer])))

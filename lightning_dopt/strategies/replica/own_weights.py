@@ -72,18 +72,23 @@ def with_own_weights(checkpoint: State, origins: Origins, own: State) -> State:
     return dict(tensors.replaced(checkpoint, own_version))
 
 
-def hash_removed(checkpoint: State, origins: Origins, module: nn.Module, trained: Collection[str]) -> dict[str, int]:
+def hash_removed(
+    checkpoint: State, origins: Origins, module: nn.Module, trained: Collection[str], swapped: Collection[Tensor]
+) -> dict[str, int]:
     """Return a hash of each weight that hooks have taken out of a checkpoint, if replicas may differ in it.
 
     Args:
         checkpoint: As the hooks have left it.
         origins: Those of its weights.
         module: Holds the weights that the hooks were given.
-        trained: The names of the parameters that the plan has. All others are equal on all ranks, and may be huge.
+        trained: The names of the parameters that the plan has.
+        swapped: The tensors of which a replica has its own values, such as a teacher. Other frozen ones are equal, and may be huge.
     """
     kept = {origins.get(tensors.place(value)) for _, value in tensors.found(checkpoint)}
     weights = {name: value for name, value in module.state_dict(keep_vars=True).items() if isinstance(value, Tensor)}
     frozen = {id(parameter) for name, parameter in module.named_parameters() if plain_name(name) not in trained}
+    own = {tensors.place(tensor.detach()) for tensor in swapped}
+    frozen -= {id(value) for value in weights.values() if tensors.place(value.detach()) in own}
     # A tied weight is kept under only one of its names.
     skipped = frozen | {id(value) for name, value in weights.items() if name in kept}
     removed = {name: value.detach() for name, value in weights.items() if id(value) not in skipped}
