@@ -24,7 +24,9 @@ IMAGES = (
 CHATS = (
     "fit -c llm/finetune --model.name lm --model.samples 0 --data.path a.txt --data.context 16 --trainer.max_steps 2"
 )
-LOW_RANK = "--trainer.callbacks+=lightning_dopt.callbacks.LowRank --trainer.callbacks.init random --trainer.callbacks.rank"
+LOW_RANK = (
+    "--trainer.callbacks+=lightning_dopt.callbacks.LowRank --trainer.callbacks.init random --trainer.callbacks.rank"
+)
 LAST = "runs/vision_finetune/checkpoints/last.ckpt"
 
 
