@@ -114,7 +114,7 @@ class SlowLinkStrategy(ReplicaStrategy):
             outer_lr=outer_lr,
             outer_momentum=outer_momentum,
         )
-        super().__init__(plan=plan, within=within, evaluate=evaluate, offload=offload, **options)  # type: ignore[misc]
+        super().__init__(plan=plan, within=within, evaluate=evaluate, offload=offload, **options)
         self._has_chosen_gloo = False
 
     @property

@@ -84,7 +84,8 @@ class CopiesOfWeights:
         identities = self._identities()
         for k, index, key, verdict in verdicts:
             if (k, index) in identities:
-                self._is_copy[(*identities[k, index], key)] = verdict
+                optimizer, parameter = identities[k, index]
+                self._is_copy[optimizer, parameter, key] = verdict
 
     def has_any(self, optimizer: Optimizer) -> bool:
         """Whether an optimizer keeps copies of the weights."""
