@@ -4,6 +4,7 @@ from __future__ import annotations
 
 _OWN_STEPS = "two_optimizers step_at_epoch_end"
 _OTHER_OPTIMIZERS = "adam_and_schedule master_weights schedule_free"
+_NO_COMMON_STEP = {"ranks write at different moments": "weights_between_batches clamped"}
 _SHARDED = {
     "only shards of the weights": "model_in_a_hook",
     "only some ranks have changed": "weights_on_one_rank",
@@ -35,10 +36,13 @@ REFUSED = {
         "has no gradients": "clipping clipping_by_value masked_rows",
     },
     "asynchronous": {"other parameters are trainable": "finetuning"},
+    **dict.fromkeys(("async_gossip", "a2cid2"), _NO_COMMON_STEP),
     "dadao": {
+        **_NO_COMMON_STEP,
         "must have a weight_decay": "start_of_rank_zero weights_in_setup weights_in_fit_start weights_in_train_start "
         "weights_on_one_rank plateau",
-        "needs one torch.optim.SGD": f"{_OTHER_OPTIMIZERS} still_group finetuning two_optimizers",
+        "needs one torch.optim.SGD": f"{_OTHER_OPTIMIZERS} still_group two_optimizers",
+        "other parameters are trainable": "finetuning",
         "needs constant ones": "own_optimizer_step stochastic_weight_averaging",
     },
     "own steps": {"would clip the steps": "clipping_by_value"},
@@ -75,7 +79,6 @@ REFUSED_BY_LIGHTNING = {
 
 _NO_BACKWARD = {"has no backward pass": "gradients_in_hooks order_of_hooks"}
 _LATE_MASK = {"would move the masked elements": "late_mask"}
-_NO_COMMON_STEP = {"ranks write at different moments": "weights_between_batches"}
 WARNED = {
     "pipeline": {"those of stages on other ranks are None here": "gradients_in_hooks"},
     "zeroth order": {**_NO_BACKWARD, "moves the row padding_idx": "padding_row"},
@@ -84,8 +87,7 @@ WARNED = {
         "has no derivative, but weight decay moves it": "tied_and_unused",
         "does not follow the averages between ranks": "master_weights",
     },
-    **dict.fromkeys(("async_gossip", "a2cid2"), _NO_COMMON_STEP),
-    "dadao": {**_NO_COMMON_STEP, "has no gradient, but the method moves all weights": "tied_and_unused"},
+    "dadao": {"has no gradient, but the method moves all weights": "tied_and_unused"},
     "compressed steps": {**_LATE_MASK, "has no gradient on this rank, but the error of": "tied_and_unused"},
     **dict.fromkeys(("demo", "dion", "flexdemo"), _LATE_MASK),
 }
