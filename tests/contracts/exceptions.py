@@ -41,8 +41,7 @@ REFUSED = {
         **_NO_COMMON_STEP,
         "must have a weight_decay": "start_of_rank_zero weights_in_setup weights_in_fit_start weights_in_train_start "
         "weights_on_one_rank plateau",
-        "needs one torch.optim.SGD": f"{_OTHER_OPTIMIZERS} still_group two_optimizers",
-        "other parameters are trainable": "finetuning",
+        "needs one torch.optim.SGD": f"{_OTHER_OPTIMIZERS} still_group finetuning two_optimizers",
         "needs constant ones": "own_optimizer_step stochastic_weight_averaging",
     },
     "own steps": {"would clip the steps": "clipping_by_value"},

@@ -582,7 +582,7 @@ def test_what_the_backend_said_is_short() -> None:
     Version(lightning.__version__) < Version("2.5.2"),
     reason="Lightning broadcasts SIGTERM since 2.5.2",
 )
-def test_lightning_and_torch_still_have_the_private_names() -> None:
+def test_lightning_and_torch_still_have_the_private_names(monkeypatch: pytest.MonkeyPatch) -> None:
     from torch.distributed import distributed_c10d
 
     source = inspect.getsource(_TrainingEpochLoop.advance)
@@ -593,6 +593,7 @@ def test_lightning_and_torch_still_have_the_private_names() -> None:
     assert "received_sigterm" in inspect.getsource(_TrainingEpochLoop.on_advance_end)
     assert hasattr(distributed_c10d, "_get_default_store")
     fitter = trainer("auto", 1)
+    monkeypatch.setattr(type(fitter), "world_size", 2)  # a single rank broadcasts nothing
     assert fitter._signal_connector.received_sigterm is False
     own = fitter.fit_loop.epoch_loop._broadcast_sigterm_tensor
     undo = _private.replace_sigterm(fitter, lambda signum, frame: None, lambda: None)
