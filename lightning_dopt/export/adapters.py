@@ -95,7 +95,7 @@ def merged(folder: Path, base: str | None = None) -> tuple[dict[str, Any], dict[
 
 
 def merged_state(skeleton: Any, state: dict[str, Any], folder: Path) -> dict[str, Any]:
-    """Return the weights of a whole model, from those of a model with an adapter, whose configuration leaves the folder."""
+    """Merge the adapter in a state dict, and delete its configuration from the folder."""
     import peft
 
     config = peft.PeftConfig.from_pretrained(str(folder))

@@ -39,11 +39,13 @@ def describe(
     with tempfile.TemporaryDirectory() as folder:
         for file in files:
             shutil.copyfile(file, Path(folder, Path(file).name))
-        for part in (tokenizer, adapter, model.config if is_whole else None):
+        for part in (tokenizer, adapter):
             if part is not None:
                 part.save_pretrained(folder)
-        if is_whole and model.can_generate():
-            model.generation_config.to_json_file(Path(folder, "generation_config.json"))
+        if is_whole:
+            model.config.save_pretrained(folder)
+            if model.can_generate():
+                model.generation_config.to_json_file(Path(folder, "generation_config.json"))
         about: dict[str, Any] = {"prefix": prefix, "files": _zipped(Path(folder))}
     if not is_whole:
         trained = (name for name, parameter in model.named_parameters() if parameter.requires_grad)
@@ -59,7 +61,7 @@ def describe(
 
 
 def _resized(model: Any, base: str | None) -> dict[str, Any]:
-    """Describe the tables of a model whose vocabulary is not that of its base. They belong to the adapter, trained or not."""
+    """If the vocabulary was resized, return its size and the embeddings to export with the adapter, trained or not."""
     import transformers
 
     try:

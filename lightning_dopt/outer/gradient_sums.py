@@ -137,9 +137,9 @@ class GradientSums:
                     raise RefusalError(
                         f"pooled: follows the schedule of {kind}; create it with its peak rate as lr=..."
                     )
-                for _, parameter in held if optimizer.state else ():
-                    # A wrapper such as Lookahead adds to the state. Torch cannot load one that it has not begun itself.
-                    if "step" not in optimizer.state.get(parameter, ("step",)):
+                for _, parameter in held:
+                    # A wrapper such as Lookahead adds entries, and Adam cannot load a state that lacks its own.
+                    if parameter in optimizer.state and "step" not in optimizer.state[parameter]:
                         del optimizer.state[parameter]
                 rate = float(group["lr"])
                 decay = 0.0 if _decays_by_gradient(optimizer, group) else rate * (group.get("weight_decay") or 0.0)
