@@ -43,7 +43,18 @@ CHOSEN = [
     Habits(saving="apart", signal="rare", method="powersgd"),
     Habits(saving="apart", buffer="teacher", method="gossip"),
     Habits(wrapper="lookahead", method="pooled"),
-    Habits(wrapper="lookahead", front="sparse", norm="batch", optimizer="sgd", accumulate="2", method="gossip"),
+    # Its slow weights are too far behind at the resume to be recognized again.
+    Habits(
+        wrapper="lookahead",
+        front="sparse",
+        sizes="odd",
+        norm="batch",
+        dropout="yes",
+        loss="penalty",
+        optimizer="sgd",
+        accumulate="2",
+        method="gossip",
+    ),
 ]
 
 
