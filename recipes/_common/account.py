@@ -10,13 +10,14 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 from urllib.parse import unquote
 
 from .data_sets.choice import OPTIONS, meant
 from .errors import InputError
 from .splits import split_of
 from .survey import OTHER, Marks, Survey
-from .wording import listed
+from .wording import listed, option
 
 _DISCARDED = re.compile(r"(?i)(^|/)(_temp\w*|_?tmp|[^/]*\.tmp|[$#@]recycle(\.bin)?|recycler|#snapshot|_delta_log)/")
 _LOGS = {"Delta": "_delta_log", "Hudi": ".hoodie", "Iceberg": "metadata/*.metadata.json"}
@@ -26,6 +27,12 @@ def partitions(folders: Iterable[str]) -> dict[str, str]:
     """Return the cells that folders such as ``label=cat`` stand for. Spark and Arrow remove those columns from the files."""
     pairs = (name.split("=", 1) for name in folders if "=" in name)
     return {column: unquote(value).replace("__HIVE_DEFAULT_PARTITION__", "") for column, value in pairs}
+
+
+def refuse_doubts(doubts: Iterable[str]) -> None:
+    """Stop at the first doubt about a label, a split or a shard. Each names the option that decides it."""
+    for doubt in doubts:
+        raise InputError(doubt)
 
 
 def emptiness(column: str) -> str:
@@ -47,8 +54,6 @@ class Account:
     """The role of each file, folder or column."""
     faults: list[str] = field(default_factory=list)
     """The causes to name if nothing is left to train on."""
-    guesses: list[str] = field(default_factory=list)
-    """The warnings about the level of the classes."""
 
     def note(self, role: str, things: Iterable[object]) -> None:
         """Give a role to those of some files, folders or columns that have none yet."""
@@ -74,16 +79,15 @@ class Account:
                 advice = f"read it with a library for {kind}, and save the rows in another folder"
                 raise InputError(f"{folder}: is a {kind} table, whose files also have deleted rows; {advice}")
 
-    def refuse_doubts(self, doubts: Sequence[str]) -> None:
-        """Stop at what might be a split or a label."""
-        if doubts:
-            raise InputError(doubts[0])
-
     def refuse_unread(self, files: Sequence[object], advice: str) -> None:
         """Stop at files that may list the splits."""
         if files and self.split_by is None and self.split != "all":
             doubt = f"{listed(files, 3)} may have splits, in a form that cannot be read"
-            self.refuse_doubts([f"{doubt}; {advice}, or pass --data.split_by none to train on all"])
+            raise InputError(f"{doubt}; {advice}, or pass --data.split_by none to train on all")
+
+    def survey(self, labels: Iterable[str], rows: Iterable[Mapping[str, Any]] = ()) -> Survey:
+        """Begin the survey that :meth:`judge` needs, for a reader whose columns of labels have such names."""
+        return Survey(rows, ["label", *labels, *filter(None, [self.split_by])])
 
     def judge(
         self, source: object, survey: Survey, used: Sequence[str], labels: Sequence[str] = (), is_whole: bool = True
@@ -101,7 +105,7 @@ class Account:
             InputError: several columns divide or label the rows differently.
         """
         self.faults += map(emptiness, survey.empty.intersection(used))
-        _require_one_label(source, survey, [name for name in labels if name in survey.counts], ",".join(used[:-1]))
+        _require_one_label(source, survey, [name for name in labels if name in survey.counts], used[:-1])
         found = [name for name in survey.counts if name not in used and survey.has_splits(name, is_whole)]
         if self.split_by is not None:
             found = [name for name in survey.counts if name.lower() == self.split_by.lower()]
@@ -135,19 +139,26 @@ class Account:
         return uses
 
 
-def _require_one_label(source: object, survey: Survey, fitting: list[str], inputs: str) -> None:
+def _require_one_label(source: object, survey: Survey, fitting: list[str], inputs: Sequence[str]) -> None:
     """Refuse rows that may have their label in several columns, unless those agree or the first is named as a label."""
     if not fitting:
         return
     used, *others = fitting
     kinds = {split_of(value, alone=True) for value in survey.counts[used]}
     if {"train"} < kinds and None not in kinds:
-        advice = f"name the column of the labels with --data.columns '[{inputs},{others[0] if others else 'LABEL'}]'"
+        advice = f"name the column of the labels with {option('columns', [*inputs, *(others[:1] or ['LABEL'])])}"
         raise InputError(f"{source}: {used!r} has the names of splits; {advice}")
-    for other in others:
-        counts = survey.counts[other]
-        differs = len(counts) > 1 and OTHER not in counts and survey.groups(used) != survey.groups(other)
+    for other, counts in survey.counts.items():
         is_fuller = "label" in other.lower() and survey.counts[used].total() < counts.total()
-        if differs and ("label" not in used.lower() or is_fuller):
-            advice = f"choose one, as with --data.columns '[{inputs},{other}]'"
+        is_equal = other in others and len(counts) > 1 and ("label" not in used.lower() or is_fuller)
+        is_rival = is_equal or any(_may_correct(other, name, survey) for name in fitting)
+        if is_rival and OTHER not in counts and survey.groups(used) != survey.groups(other):
+            advice = f"choose one, as with {option('columns', [*inputs, other])}"
             raise InputError(f"{source}: both {used!r} and {other!r} may have the labels; {advice}")
+
+
+def _may_correct(other: str, column: str, survey: Survey) -> bool:
+    """Check for a column such as ``corrected_label`` with values of ``label``, but not for ``coarse_label`` and ``fine_label``."""
+    name, own = other.lower(), column.lower()
+    is_named = name != own and (own in name or ("label" in name and "label" not in own))
+    return is_named and not survey.counts[other].keys().isdisjoint(survey.counts[column])

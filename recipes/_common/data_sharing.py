@@ -64,7 +64,7 @@ def on_every_rank(trainer: Trainer | None, work: Callable[[], T], *, tell_cause:
 
     own_message = None
     if cause is not None:
-        own_message = " ".join(str(cause).split())
+        own_message = " ".join(str(cause).splitlines())
         if not tell_cause:
             _when_all_are_done(trainer, "its data cannot be used; its own output says why")
             raise InputError(own_message) from cause
@@ -126,6 +126,11 @@ def has_unseen_replicas(trainer: Trainer | None) -> bool:
     """Check for replicas that are no ranks of this Trainer: the sites of a bucket, or the workers of an elastic run."""
     in_bucket = trainer is not None and has_other_machines(trainer)
     return in_bucket or not can_compare(trainer)
+
+
+def has_other_nodes(trainer: Trainer | None) -> bool:
+    """Check for other machines, which may have the data that this one lacks."""
+    return trainer is not None and (trainer.num_nodes > 1 or has_unseen_replicas(trainer))
 
 
 class Shares:

@@ -105,6 +105,8 @@ class DividedData(LightningDataModule):
         super().__init__()
         self.facts_of_run: dict[str, Any] | None = None
         """The facts of the hosted run that this fit joins."""
+        self.tested_split: str | None = None
+        """After the ``setup`` of a test: ``test``, ``val``, or ``all`` for files that are tested as a whole."""
 
     def training_sets(self) -> set[str]:
         """After ``setup``: return the hash of each distinct training set of the ranks; none if unknown. Collective."""

@@ -10,13 +10,15 @@ from typing import Any
 
 from lightning_dopt.errors import RefusalError
 
-from .placeholders import placeholder_doubts, placeholders
-from .wording import listed
+from .placeholders import placeholders
+from .wording import listed, option
 
 _NUMBER = re.compile(r"[-+]?\d+([.,]\d+)?([eE][-+]\d+)?%?")
 _ENTRY = r"""(?:'[^']*'|"[^"]*"|-?[\d.]+)"""
 _LIST = re.compile(rf"\[\s*(?:{_ENTRY}(?:[,\s]+{_ENTRY})*\s*)?\]")
 """A list in a cell of a table, as Python, numpy and JSON write it."""
+_PASTED = 30
+"""The classes that advice spells out."""
 _OWN_MODULE = "for that task, train your own LightningModule with any strategy"
 
 
@@ -72,30 +74,38 @@ def as_declared(found: Collection[str], declared: Sequence[str], ignored: Collec
     return classes if set(found) <= set(classes) else []
 
 
-def doubts_about_absent(classes: Sequence[str], trained: Collection[str]) -> list[str]:
+def notes_about_absent(classes: Sequence[str], trained: Collection[str]) -> list[str]:
     """Name the declared classes that nothing is trained on."""
     absent = [repr(name) for name in classes if name not in trained]
     doubt = f"the data set declares the class(es) {listed(absent)}, of which training has no example"
     return [f"{doubt}; list the wanted ones in --data.classes, on all machines"] if absent else []
 
 
-def doubts(classes: Sequence[str]) -> list[str]:
-    """Name the classes that may be something else. None is refused, since -1, ``NA`` and ``1.10`` can be real classes."""
-    numbers = [name for name in classes if _NUMBER.fullmatch(name)]
-    scores = [name for name in numbers if re.search("[.,%]", label_name(name))]
-    lists = sorted({*_separated(classes), *_spaced(classes)})
-    names = sorted(set(classes) - {*numbers, *lists, *placeholders(classes)})
+def as_classes(classes: Collection[str]) -> str:
+    """Return the advice that keeps some labels as classes."""
+    if len(classes) > _PASTED:
+        return "list all classes in --data.classes"
+    return f"pass {option('classes', in_order(classes))}"
+
+
+def doubts(classes: Sequence[str], are_cells: bool = True) -> list[str]:
+    """Name the classes that may be something else. The names of folders, unlike cells, are no scores or lists."""
+    unlabeled = placeholders(classes)
     kinds = {
-        f"they look like scores, and this recipe does not do regression ({_OWN_MODULE})": scores,
-        f"they look like lists, and a row can have only one label ({_OWN_MODULE})": lists,
+        f"may mean that an example has no label; to skip those, pass {option('ignore_labels', unlabeled)}": unlabeled
     }
-    if names and len(numbers) > 1:
-        kinds["they are names, while others are numbers"] = names
-    return placeholder_doubts(classes) + [
-        f"the label(s) {listed(map(repr, found))} are trained as classes, but {what}"
-        for what, found in kinds.items()
-        if found
-    ]
+    if are_cells:
+        numbers = [name for name in classes if _NUMBER.fullmatch(name)]
+        scores = [name for name in numbers if re.search("[.,%]", label_name(name))]
+        lists = sorted({*_separated(classes), *_spaced(classes)})
+        names = sorted(set(classes) - {*numbers, *lists, *unlabeled}) if len(numbers) > 1 else []
+        kinds |= {
+            f"look like scores, and this recipe does not do regression ({_OWN_MODULE})": scores,
+            f"look like lists, and a row can have only one label ({_OWN_MODULE})": lists,
+            "are names, while others are numbers": names,
+        }
+    advice = f"if they are classes, {as_classes(classes)}"
+    return [f"the label(s) {listed(map(repr, found))} {what}; {advice}" for what, found in kinds.items() if found]
 
 
 def _separated(classes: Sequence[str]) -> list[str]:

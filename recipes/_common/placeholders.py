@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Sequence
-
-from lightning_dopt_command.system import terminal
-
-from .wording import listed
 
 _WORDS = re.compile(
     r"n[/.]?a\.?|nan|\\n|null|none|nil|missing|empty|blank|unk|unknown|undefined|tbd|todo|-?inf"
@@ -28,13 +23,3 @@ def placeholders(classes: Sequence[str]) -> list[str]:
     if len(negative) == 1 and len(classes) > 2:
         found += negative
     return found
-
-
-def placeholder_doubts(classes: Sequence[str]) -> list[str]:
-    """Return a warning about the :func:`placeholders`, if there are any."""
-    found = placeholders(classes)
-    if not found:
-        return []
-    value = terminal.quote(json.dumps(found, ensure_ascii=False))
-    doubt = f"the label(s) {listed(map(repr, found))} are trained as classes, but they may mean that a row has no label"
-    return [f"{doubt} (--data.ignore_labels {value} skips those examples)"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from functools import lru_cache
 
 NO_TEST_SPLIT = "has no test split, so the validation data is used; pass --data.test_path to test on other data"
 _NAMES = {
@@ -15,6 +16,7 @@ _AROUND = "set|data|dataset|split|images|imgs|of|part"
 """Words that say nothing about the content of a split."""
 
 
+@lru_cache(maxsize=4096)
 def split_of(name: str, *, alone: bool = False) -> str | None:
     """Return ``train``, ``val`` or ``test`` for a name such as ``Training``, ``testSet``, ``val2017`` or ``chats_dev``.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from .splits import split_of
@@ -13,12 +14,15 @@ OTHER = "..."
 """Stands for a value that is no name: a list, a long text, or one among too many."""
 _LONGEST = 60
 _MOST = 2000
+_FEW = 32
+"""The values of a column by which it is judged to have no splits, unless its name suggests them."""
 _SPLIT = re.compile(r"(?i).*split[\W_]?(id|no|name|type|\d+)?")
 _SET = re.compile(r"(?i)(sub)?set|partition")
 _MAY_BE_SET = re.compile(r"(?i)(data|sub)?_?sets?|partition|fold|usage|stage|phase")
 _CODE = re.compile(r"(?i)[0-3]|tr|va|te")
 _AROUND_FLAG = re.compile(r"(?i)^(is|in|for|used?[\W_]?(for|in|as))|image|img|flag|mask")
 _YES = re.compile(r"(?i)1([.,]0+)?|true|yes|[tyx✓✔]")
+_NAME = re.compile(r"[^\W\d_]{2}")
 _NO = re.compile(r"(?i)0([.,]0+)?|false|no|[fn-]")
 
 
@@ -34,36 +38,64 @@ class Marks(NamedTuple):
 
     def split_in(self, row: Mapping[str, Any]) -> str:
         """Return the split of a row."""
-        own = cells_of(row) if self.cells else {}
+        names = {name for column, *_ in self.cells for name in (column, column.partition(".")[0])}
+        own = cells_of({name: row[name] for name in names if name in row})
         return next((split for column, value, split in self.cells if own.get(column) == value), self.rest)
 
 
 class Survey:
-    """The number of rows with each value in each column."""
+    """The number of rows with each value in each column. Of most numbers and free texts only the first few are counted.
 
-    def __init__(self, rows: Iterable[Mapping[str, Any]] = ()) -> None:
+    Args:
+        rows: The first ones.
+        words: A column with one of these in its name is counted to its end.
+    """
+
+    def __init__(self, rows: Iterable[Mapping[str, Any]] = (), words: Iterable[str] = ()) -> None:
         self.rows = 0
         self.counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
-        self.empty: set[str] = set()
-        """The columns without any value."""
+        self._words = list(map(_letters, words))
+        self._seen: set[str] = set()
+        self._dropped: set[str] = set()
+        self._undecided: Counter[str] = Counter()
         # Each row has a hash, so equal sums mean equal rows.
         self._sums: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._total = 0
         for row in rows:
             self.add(row)
 
+    @property
+    def empty(self) -> set[str]:
+        """The columns without any value."""
+        return {name for name in self._seen if name not in self.counts}
+
     def add(self, row: Mapping[str, Any]) -> None:
         """Count the values of a further row."""
-        cells = cells_of(row)
-        self.rows += bool(cells)
-        code = hash(str(self.rows)) if cells else 0
+        followed = {name: row[name] for name in filterfalse(self._dropped.__contains__, row)}
+        self._seen.update(name for name, value in followed.items() if not isinstance(value, dict))
+        cells = cells_of(followed)
+        if not cells and not any(cells_of({name: value}) for name, value in row.items()):
+            return
+        self.rows += 1
+        code = hash(str(self.rows))
         self._total += code
         for column, cell in cells.items():
-            value = cell if len(self.counts[column]) < _MOST else OTHER
-            self.counts[column][value] += 1
+            counts = self.counts[column]
+            value = cell if len(counts) < _MOST else OTHER
+            counts[value] += 1
             self._sums[column][value] += code
-        plain = (name for name, value in row.items() if not isinstance(value, dict))
-        self.empty = {name for name in (*self.empty, *plain) if name not in self.counts}
+            self._undecided[column] += 1
+            if self._undecided[column] == _FEW and self._is_irrelevant(column):
+                self._dropped.add(column)
+
+    def _is_irrelevant(self, column: str) -> bool:
+        """Check that a column has only numbers, lists or unique texts, and that nothing in it suggests splits or labels."""
+        counts = self.counts[column]
+        is_named = _SPLIT.fullmatch(column) or _MAY_BE_SET.fullmatch(column) or _split_of_flag(column)
+        if is_named or any(word in _letters(column) for word in self._words):
+            return False
+        names = list(filter(_NAME.search, counts))
+        return (not names or len(counts) == _FEW) and not any(map(split_of, names))
 
     def groups(self, column: str) -> set[int]:
         """Return a value that is equal for the columns that sort the rows alike."""
@@ -83,6 +115,8 @@ class Survey:
     def has_splits(self, column: str, is_whole: bool) -> bool:
         """Check for values that mark rows as held out, or for a name such as ``split``, which may do so with any values."""
         counts = self.counts[column]
+        if column in self._dropped:
+            return False
         if flagged := self.flagged(column):  # if most rows are "valid", that is their quality
             return flagged != "val" or 2 * sum(counts[value] for value in counts if _YES.fullmatch(value)) <= self.rows
         if 2 * counts[OTHER] > counts.total():
@@ -130,9 +164,14 @@ def cells_of(row: Mapping[str, Any]) -> dict[str, str]:
         if isinstance(value, dict):
             cells |= {f"{column}.{key}": cell for key, cell in cells_of(value).items()}
         elif value is not None and value == value:  # pandas writes NaN into an empty cell
-            text = str(value).strip() if isinstance(value, str | int | float) else OTHER
-            cells[column] = text if len(text) <= _LONGEST else OTHER
-    return {column: text for column, text in cells.items() if text}
+            text = str(value).strip() if isinstance(value, (str, int, float)) else OTHER
+            if text:
+                cells[column] = text if len(text) <= _LONGEST else OTHER
+    return cells
+
+
+def _letters(name: str) -> str:
+    return re.sub(r"[\s_-]", "", name).lower()
 
 
 def _split_of_flag(column: str) -> str | None:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import glob
+import json
+import os
 import re
 from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
 from pathlib import Path
 
-from lightning_dopt.files import read_text, suffix
+from lightning_dopt.files import FileError, read_bytes, suffix
 
 from .splits import names_of_splits, split_of
 
@@ -25,7 +26,7 @@ _OF_SPLITS = re.compile(
 )
 _WORD = re.compile(r"""[^\s,;:"'[\]{}]*\w""")
 _SAMPLE = 2_000_000
-"""The characters of a file that tell what it lists."""
+"""The bytes of a file that tell what it lists."""
 _MOST = 200
 """The files that are opened, from the top."""
 
@@ -44,8 +45,23 @@ def beside(root: Path) -> list[Path]:
     patterns = [
         f"{glob.escape(name)}/{below}" for name in filter(_NEIGHBOR.fullmatch, neighbors) for below in ("*", "*/*")
     ]
+    patterns += [f"{glob.escape(name)}/*.txt" for name in neighbors if _holds_out(name) and not split_of(root.name)]
     names = neighbors + [name for pattern in patterns for name in glob.glob(pattern, root_dir=parent)]
-    return [parent / name for name in sorted(names) if _may_list(name) and (parent / name).is_file()]
+    return [parent / name for name in sorted(names) if _may_list(name) and os.path.isfile(parent / name)]
+
+
+def lists_above(root: Path, is_example: Callable[[str], object]) -> list[Path]:
+    """Return the files next to a folder, or next to any above it, that are named for held-out data and name its examples."""
+    root = Path(os.path.abspath(root))
+
+    def names_example(file: Path, word: str) -> object:
+        if os.path.exists(file.parent / word):
+            return root in Path(os.path.abspath(file.parent / word)).parents
+        return not split_of(root.name) and is_example(word)  # the images of another split may have the same names
+
+    near = (file for folder in (root, *root.parents)[:-1] for file in beside(folder) if root not in file.parents)
+    named = (file for file in near if split_of_list(file) in ("val", "test") or _OF_SPLITS.fullmatch(file.stem))
+    return [file for file in candidates(named) if any(names_example(file, word) for word in _words_in(file) or ())]
 
 
 def unread_lists(inside: Collection[Path], near: Iterable[Path], are_data: Callable[[set[str]], object]) -> list[Path]:
@@ -82,10 +98,17 @@ def candidates(files: Iterable[Path]) -> list[Path]:
 
 
 def _words_in(file: Path) -> list[str] | None:
-    for encoding in (None, "latin-1") if suffix(file) in _TEXTS else ():
-        with suppress(ValueError, OSError):
-            return _WORD.findall(read_text(file, encoding, _SAMPLE))
-    return None
+    """Return ``None`` unless the file is text. A character of another encoding spoils only its own word."""
+    try:
+        start = read_bytes(file, _SAMPLE) if suffix(file) in _TEXTS else b"\0"
+    except FileError:
+        return None
+    text = start.decode(json.detect_encoding(start), errors="replace")
+    return None if "\0" in text else _WORD.findall(text)
+
+
+def _holds_out(folder: str) -> bool:
+    return split_of(folder, alone=True) in ("val", "test")
 
 
 def _may_list(name: str) -> bool:
@@ -93,4 +116,5 @@ def _may_list(name: str) -> bool:
     if suffix(path) not in _TEXTS + _OTHERS:
         return False
     is_named = split_of_list(path) or _OF_SPLITS.fullmatch(path.stem) or suffix(path) in (".csv", ".tsv")
+    is_named = is_named or _holds_out(path.parent.name)
     return bool(is_named or ABOUT_DATA.search(path.name) or any(map(_NEIGHBOR.fullmatch, path.parts[-3:-1])))

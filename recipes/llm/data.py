@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import sysconfig
-import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
@@ -22,7 +21,7 @@ from lightning_dopt_command.system.files import in_order
 
 from .._common.loading import memory_loader
 from .._common.splits import names_of_splits
-from .._common.wording import listed
+from .._common.wording import listed, option, warn
 
 _SKIPPED = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
 _PROSE = (".txt", ".text", ".md", ".rst")
@@ -51,17 +50,15 @@ def text_files(path: str | None, pattern: str | None) -> list[Path]:
 
 
 def _check_held_out(path: str, files: list[Path]) -> None:
-    """Refuse a folder with files for training and held-out ones."""
+    """Refuse a folder with files that are named as held-out ones."""
     texts = [file.relative_to(Path(path).expanduser()) for file in files if suffix(file) in _PROSE]
     splits = names_of_splits({name for file in texts for name in file.with_suffix("").parts})
     held = {name for name, split in splits.items() if split != "train"}
     named = [file.as_posix() for file in texts if held.intersection(file.with_suffix("").parts)]
-    if not named:
-        return
-    advice = "choose the files for training with pattern, such as '*train*' or 'train/*'"
-    if "train" in splits.values():
+    if named:
+        example = next((file.name for file in texts if file.as_posix() not in named), "*")
+        advice = f"choose the files for training with a pattern, such as {option('pattern', example)}; '*' takes all"
         raise RefusalError(f"TextFolder(path={path!r}): would also train on {listed(named, 3)}; {advice}")
-    warnings.warn(f"TextFolder(path={path!r}): also trains on {listed(named, 3)}; {advice}", stacklevel=2)
 
 
 def _matching(root: Path, pattern: str) -> list[Path]:
@@ -89,10 +86,9 @@ def _prose_or_code(path: str, files: list[Path]) -> list[Path]:
     others = sorted(set(files) - set(chosen), key=lambda file: (-file.stat().st_size, file.parts))
     if chosen and others:
         names = ", ".join(file.name for file in others[:3]) + ", ..." * (len(others) > 3)
-        warnings.warn(
+        warn(
             f"TextFolder(path={path!r}): reads {len(chosen)} file(s) such as {chosen[0].name}, and leaves out {names}; "
-            "choose with pattern, such as '*.txt' or '*'",
-            stacklevel=4,
+            "choose with pattern, such as '*.txt' or '*'"
         )
     return chosen
 
@@ -214,7 +210,7 @@ class TextFolder(LightningDataModule):
             if self.max_bytes is not None and len(heads) + len(tails) >= self.max_bytes:
                 break
         if problems:
-            warnings.warn(f"{problems[0]} ({len(problems)} file(s) are read as raw bytes)", stacklevel=2)
+            warn(f"{problems[0]} ({len(problems)} file(s) are read as raw bytes)")
         least = self.context + 1
         if len(heads) < least or len(tails) < least:
             raise RefusalError(

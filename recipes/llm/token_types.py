@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import re
-import warnings
 from pathlib import Path
 from typing import Literal, get_args
 
@@ -45,8 +44,8 @@ def read_tokens(file: Path, dtype: str | None, least: int) -> np.ndarray:
         kind = np.dtype(dtype or "uint16").newbyteorder("<")
         tokens = content[: len(content) - len(content) % kind.itemsize].view(kind)
         if len(content) % kind.itemsize:
-            warnings.warn(
-                f"{file}: ends within a token of {kind.name}; is it cut off, or of another type?", stacklevel=2
+            raise RefusalError(
+                f"ends within a token of {kind.name}; if it is not cut off, name its type (--data.dtype)"
             )
     if len(tokens) < least:
         raise RefusalError(f"holds {len(tokens)} tokens, needs {least}")

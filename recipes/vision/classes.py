@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from .._common.account import refuse_doubts
 from .._common.errors import InputError
-from .._common.labels import doubts as label_doubts
-from .._common.labels import doubts_about_absent, in_order, label_name
+from .._common.labels import as_classes, doubts, in_order, label_name, notes_about_absent
 from .._common.wording import listed
 from .images import Picture, counts_of
 
@@ -28,6 +28,8 @@ class RankClasses(NamedTuple):
     """If it has one class only: the subfolders of that class."""
     given: list[str] | None
     """Its option ``classes``."""
+    has_cells: bool
+    """Whether its labels are from cells, and not from the names of folders."""
 
     @classmethod
     def of(cls, splits: Mapping[str, Sequence[Picture]], given: list[str] | None, by_folders: bool) -> RankClasses:
@@ -37,7 +39,7 @@ class RankClasses(NamedTuple):
         if by_folders and len({*train, *val, *test}) == 1:
             paths = (picture.name.split("/") for pictures in splits.values() for picture in pictures)
             inner = {path[1] for path in paths if len(path) > 2}
-        return cls(train, val, test, sorted(inner), given)
+        return cls(train, val, test, sorted(inner), given, not by_folders)
 
     @property
     def labels(self) -> set[str]:
@@ -46,7 +48,7 @@ class RankClasses(NamedTuple):
 
 
 def agree(ranks: Sequence[RankClasses], trains: bool, declared: list[str]) -> tuple[list[str], list[str]]:
-    """Return the classes of all ranks, and doubts about them.
+    """Return the classes of all ranks, and notes about them.
 
     Args:
         ranks: The classes of each rank.
@@ -54,7 +56,7 @@ def agree(ranks: Sequence[RankClasses], trains: bool, declared: list[str]) -> tu
         declared: All classes as the data set numbers them, if it does.
 
     Raises:
-        InputError: the classes cannot be what is meant.
+        InputError: the classes may not be what is meant.
     """
     given = ranks[0].given
     if any(own.given != given for own in ranks):
@@ -68,15 +70,15 @@ def agree(ranks: Sequence[RankClasses], trains: bool, declared: list[str]) -> tu
     trained = {label for own in ranks for label in own.train} if trains else everywhere
     untrained = sorted({label for own in ranks for label in own.val} - trained)
     tested = sorted(everywhere - trained - {*untrained, *(given or declared)})
-    doubts = (
+    notes = (
         [f"only testing has the class(es) {listed(map(repr, tested))}: the model will not know them"] if tested else []
     )
     if given is not None:
         if unknown := sorted({*trained, *untrained} - set(given)):
             raise InputError(f"--data.classes does not list the folder {unknown[0]!r}")
         if untrained:  # replicas that are no ranks of this Trainer may train them
-            doubts.append(f"only validation has the class(es) {listed(map(repr, untrained))}")
-        return given, doubts
+            notes.append(f"only validation has the class(es) {listed(map(repr, untrained))}")
+        return given, notes
     spelled: dict[str, str] = {}
     for label in sorted(trained):
         other = spelled.setdefault(_plain(label), label)
@@ -84,15 +86,17 @@ def agree(ranks: Sequence[RankClasses], trains: bool, declared: list[str]) -> tu
             continue
         if not any({other, label} <= own.labels for own in ranks):
             raise InputError(f"ranks spell a class {other!r} and {label!r}: rename one, or list both in --data.classes")
-        doubts.append(f"{other!r} and {label!r} are two classes; if that is intended, set --data.classes")
+        if trains and not declared:
+            raise InputError(f"a class is spelled {other!r} and {label!r}: rename one, or {as_classes(trained)}")
     if untrained and not declared:
         near = spelled.get(_plain(untrained[0]))
         advice = f"training spells it {near!r}; rename one" if near else "sort its images into the classes of training"
         raise InputError(f"only validation has the class {untrained[0]!r}: {advice}")
+    if trains and not declared:
+        refuse_doubts(doubts(sorted(trained), any(own.has_cells for own in ranks)))
     if trains:
-        doubts += [f"{doubt}; if that is intended, set --data.classes" for doubt in label_doubts(sorted(trained))]
-        doubts += doubts_about_absent(declared, trained)
-    return declared or in_order(trained), doubts
+        notes += notes_about_absent(declared, trained)
+    return declared or in_order(trained), notes
 
 
 def shares_differ(ranks: Sequence[Mapping[str, int]]) -> bool:

@@ -80,7 +80,6 @@ class Finetune(Classifier):
     """
 
     model: nn.Module
-    allow_changes = True  # a script may resume this module with other options; `dopt fit` asks first
 
     def __init__(
         self,

@@ -19,19 +19,19 @@ from numpy.typing import ArrayLike
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files import suffix, walk
 
-from .._common.account import Account
+from .._common.account import Account, refuse_doubts
 from .._common.data_sets import layouts
 from .._common.labels import label_name
 from .._common.splits import split_of, split_of_path
-from .._common.wording import listed
+from .._common.wording import listed, option
 from .holdout import copies_of_held_out
 from .images import PackedImages, Picture, counts_of, has_label, hash_of, select
 from .labels import LabelTable, Row
-from .masks import doubts_about_masks
+from .masks import doubts_about_masks, is_mask
 from .reading import FULL_BITS, LOOK, Look, is_image, look
 from .tables import Tables
 
-_LEVELS = ("--data.labels CLASS/", "--data.labels '*/CLASS/'")
+_LEVELS = f"choose the first level with {option('labels', 'CLASS/')}, or the second with {option('labels', '*/CLASS/')}"
 _NAMED = 10
 """Files that a message names."""
 _DAMAGED = 1000
@@ -63,8 +63,8 @@ class Folder:
     """The image at each place of ``looks``."""
     declared: list[str] = field(default_factory=list)
     """All classes as the data set numbers them, if it does."""
-    doubts: list[str] = field(default_factory=list)
-    """What may not be meant."""
+    warnings: list[str] = field(default_factory=list)
+    """What the user should know, although the labels and the splits are clear."""
     left_out: dict[str, list[str]] = field(default_factory=dict)
     """Files that are not used, by the reason."""
 
@@ -121,10 +121,11 @@ class Folder:
             else:
                 self.splits[split] = sorted(replace(each, label=renamed.get(each.label, each.label)) for each in images)
 
-    def keep_for_testing(self) -> None:
-        """Keep one split as the test split: that one, or else the validation split, or else all images."""
-        tested = self.splits["test"] or self.splits["val"] or self.splits["train"]
-        self.splits = {"train": [], "val": [], "test": tested}
+    def keep_for_testing(self) -> str:
+        """Keep one split as the test split, and return its name: ``test``, or else ``val``, or else ``all``."""
+        split = next((name for name in ("test", "val") if self.splits[name]), "train")
+        self.splits = {"train": [], "val": [], "test": self.splits[split]}
+        return "all" if split == "train" else split
 
 
 class Rules(NamedTuple):
@@ -231,14 +232,13 @@ def places_of(
     else:
         known.complete(places, classes, tables)
     if not folder.tables:
-        account.refuse_doubts(doubts)
-        folder.doubts += account.guesses
+        classes_of_masks = {label for label in rules.classes if is_mask(f"{label}/1.png")}
+        skipped = {None, *rules.ignored, *classes_of_masks}
+        refuse_doubts(doubts + doubts_about_masks(root, [name for name in places if places[name][1] not in skipped]))
 
     used = {table.file.resolve() for table in given + near}
     for file in (file for file in others if not used or file.resolve() not in used):
         folder.leave_out("without an image extension", root / others[file])
-    with_class = [name for name, (_, label) in places.items() if label and label not in rules.ignored]
-    folder.doubts += doubts_about_masks(root, with_class)
     places |= {name: (splits[name], places[name][1]) for name in places.keys() & splits if places[name][0] == "train"}
     return [places.get(name, ("train", None)) for name in names]
 
@@ -321,7 +321,7 @@ def note_looks(folder: Folder, check: bool, bits: int | None) -> None:
     for found, what, remedy in kinds:
         if found.sum() * 10 > is_seen.sum():
             example = folder.looked_at[int(found.argmax())].file
-            folder.doubts.append(f"{found.sum()} of {is_seen.sum()} images {what}, such as {example}: {remedy}")
+            folder.warnings.append(f"{found.sum()} of {is_seen.sum()} images {what}, such as {example}: {remedy}")
 
 
 def fingerprint(pictures: Sequence[Picture]) -> str:

@@ -85,14 +85,14 @@ def copies_of_held_out(train: Sequence[Picture], content: Mapping[str, np.ndarra
     return tested if held.any() and labels_of(select(train, ~held))[0] != labels_of(train)[0] else held
 
 
-def doubts_about_copies(splits: Mapping[str, Sequence[Picture]], content: Mapping[str, np.ndarray]) -> list[str]:
+def warnings_about_copies(splits: Mapping[str, Sequence[Picture]], content: Mapping[str, np.ndarray]) -> list[str]:
     """Name the copies that make a score too good, and those that contradict each other."""
-    doubts = []
+    found = []
     for split, purpose in (("val", "validation"), ("test", "testing")):
         leaked = np.flatnonzero(_is_among(content[split], content["train"]))
         if len(leaked):
             original = splits["train"][int(np.argmax(content["train"] == content[split][leaked[0]]))]
-            doubts.append(
+            found.append(
                 f"{len(leaked):,} of {len(splits[split]):,} images for {purpose} are also trained on, such as "
                 f"{splits[split][int(leaked[0])].file} as {original.file}: remove the copies, or the scores are too good"
             )
@@ -100,8 +100,8 @@ def doubts_about_copies(splits: Mapping[str, Sequence[Picture]], content: Mappin
     disputed = _with_several_labels(labels_of(train)[1], content["train"])
     if len(disputed):
         copies = {train[int(k)].label: train[int(k)].file for k in np.flatnonzero(content["train"] == disputed[0])}
-        doubts.append(
+        found.append(
             f"{len(np.unique(disputed)):,} image(s) are in several classes, such as {' and '.join([*copies.values()][:2])}: "
             "an image can have only one label, so remove the wrong copies"
         )
-    return doubts
+    return found

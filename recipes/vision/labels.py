@@ -20,11 +20,11 @@ from lightning_dopt.files import Table, lines, read_table, suffix
 
 from .._common.account import Account
 from .._common.data_sets.formats import table_rows
+from .._common.errors import TOO_DEEP
 from .._common.labels import label_name, single_label
 from .._common.splits import split_of, split_of_path
-from .._common.survey import Survey
 from .._common.unread import split_of_list
-from .._common.wording import listed
+from .._common.wording import listed, option
 from .lists import read_list
 from .masks import is_mask
 from .reading import is_image
@@ -135,9 +135,9 @@ class LabelTable:
 
     def rows(self, account: Account, with_labels: bool = True) -> Iterator[Row]:
         """Read the rows. A split comes from its column, or else from the name of the table."""
-        survey = Survey(self._rows.values())
+        survey = account.survey(LABELS, self._rows.values())
         if len(self.fitting) > 1:
-            advice = f"choose one, as with --data.columns '[{self.fitting[1]},{self.label or 'LABEL'}]'"
+            advice = f"choose one, as with {option('columns', [self.fitting[1], self.label or 'LABEL'])}"
             raise RefusalError(f"{self.file}: both {self.fitting[0]!r} and {self.fitting[1]!r} name images; {advice}")
         used = [self.key or "", self.label or ""]
         labels = [*columns_among(survey.counts, LABELS)] if with_labels and self._columns is None else []
@@ -188,6 +188,8 @@ def _objects(file: Path) -> Iterator[tuple[int, dict[str, Any]]]:
             row = json.loads(line, parse_float=label_name)
         except json.JSONDecodeError as error:
             raise RefusalError(f"{file}, line {number}: is not one object of JSON ({error.msg})") from error
+        except RecursionError as error:
+            raise RefusalError(f"{file}, line {number}: {TOO_DEEP}") from error
         if not isinstance(row, dict):
             raise RefusalError(f"{file}, line {number}: must be an object with a 'file_name' and a 'label'")
         yield number, row
@@ -258,6 +260,14 @@ class Finder:
                 for start in range(len(parts)):
                     self._by_end[parts[start:]].append(name)
 
+    def candidates(self, file: str, folder: str = "") -> list[str] | None:
+        """Return the images that a path may mean, in a table in some folder."""
+        parts = PurePosixPath(file.casefold().lstrip("/")).parts or ("",)
+        own = PurePosixPath(folder.casefold()).parts
+        # The path from the table's folder fits best, then one that ends like the row's, then the longest that the row's ends with.
+        shorter = (self._by_path.get(parts[start:]) for start in range(1, len(parts)))
+        return self._by_path.get(own + parts) or self._by_end.get(parts) or next(filter(None, shorter), None)
+
     def find(self, row: Row, folder: str) -> str | None:
         """Return the path of a row's image, or ``None``.
 
@@ -268,21 +278,17 @@ class Finder:
         Raises:
             ValueError: several images fit equally well.
         """
-        parts = PurePosixPath(row.file.casefold().lstrip("/")).parts or ("",)
-        own = PurePosixPath(folder.casefold()).parts
-        # The path from the table's folder fits best, then one that ends like the row's, then the longest that the row's ends with.
-        shorter = (self._by_path.get(parts[start:]) for start in range(1, len(parts)))
-        candidates = self._by_path.get(own + parts) or self._by_end.get(parts) or next(filter(None, shorter), None)
-        if not candidates:
-            return None
+        candidates = self.candidates(row.file, folder)
+        if not candidates or len(candidates) == 1:
+            return candidates[0] if candidates else None
+        default = split_of(row.split or "") or split_of_path(folder.casefold().split("/")) or "train"
 
         def fit(candidate: str) -> tuple[bool, ...]:
             *above, _ = candidate.casefold().split("/")
-            in_split = split_of_path(above) == (split_of(row.split or "") or split_of_path(own) or "train")
-            return in_split, candidate.endswith(row.file), len(candidates) > 1 and not is_mask(candidate)
+            return split_of_path(above) == default, candidate.endswith(row.file), not is_mask(candidate)
 
         ranked = sorted(((fit(candidate), candidate) for candidate in candidates), reverse=True)
-        if len(ranked) > 1 and ranked[0][0] == ranked[1][0] and ranked[0][1].lower() != ranked[1][1].lower():
+        if ranked[0][0] == ranked[1][0] and ranked[0][1].lower() != ranked[1][1].lower():
             raise RefusalError(f"{row.place}: {row.file!r} may be {ranked[1][1]} or {ranked[0][1]}: write its path")
         return ranked[0][1]
 

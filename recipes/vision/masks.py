@@ -17,7 +17,7 @@ _NEUTRAL = re.compile(r"(jpeg)?images?|imgs?|ground|leftimg8bit|sat")
 
 
 def doubts_about_masks(root: Path, names: Sequence[str]) -> list[str]:
-    """Return a warning if images have counterparts that are named as their masks."""
+    """Return a doubt if images have counterparts that are named as their masks."""
     text = " ".join(names).lower()
     has_stem = any(stem in text for stem in _STEMS)
     if not has_stem or not any(map(_MASK.fullmatch, set(re.findall("[a-z]{2,}", text)))):
@@ -37,9 +37,9 @@ def doubts_about_masks(root: Path, names: Sequence[str]) -> list[str]:
     if not pairs:
         return []
     mask, counterpart = pairs[0]
-    doubt = f"{len(pairs):,} file(s) are treated as images of their own, but look like masks"
-    remedy = "move them out of the folder; for segmentation, train your own LightningModule with any strategy"
-    return [f"{doubt}, such as {root / mask} for {root / counterpart}: {remedy}"]
+    doubt = f"{len(pairs):,} file(s) look like masks, such as {root / mask} for {root / counterpart}"
+    advice = "move them away, name the files to train on in a table (--data.labels), or list a class of masks in --data.classes"
+    return [f"{doubt}; {advice}; for segmentation, train your own LightningModule with any strategy"]
 
 
 def is_mask(name: str) -> bool:

@@ -24,15 +24,17 @@ from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.tools import check_float, check_int
 
 from .._common import resuming
-from .._common.account import Account
+from .._common.account import Account, refuse_doubts
 from .._common.classifier import build_network, has_all, stored_classes
 from .._common.continuing import continuing, loader_class, skipping_trained
 from .._common.data_sets import hub
 from .._common.data_sets.choice import Wanted
+from .._common.data_sets.names import doubts_about_missing
 from .._common.data_sharing import (
     Shares,
     can_compare,
     gather,
+    has_other_nodes,
     has_unseen_replicas,
     on_every_rank,
 )
@@ -89,6 +91,7 @@ class PictureFolder(DividedData):
         split: Its split for training, such as ``train[:1000]``.
         val_split: Its split for validation; ``None`` takes one that is named so.
         split_by: The column that has the splits, a pattern of the lists that do, or ``none``. ``None`` recognizes them.
+        allow_missing_shards: Use the shards that are there. Otherwise missing ones stop a run on a single machine.
     """
 
     def __init__(
@@ -118,6 +121,7 @@ class PictureFolder(DividedData):
         split: str | None = None,
         val_split: str | None = None,
         split_by: str | None = None,
+        allow_missing_shards: bool = False,
     ) -> None:
         super().__init__()
         name = type(self).__name__
@@ -142,6 +146,7 @@ class PictureFolder(DividedData):
         self.weights = weights
         self.test_path = test_path
         self.cache = cache
+        self.allow_missing_shards = allow_missing_shards
         self._wanted = Wanted(config, split, val_split)
         self._is_packed = False
         self.labels, self.split_by = labels, split_by
@@ -180,13 +185,12 @@ class PictureFolder(DividedData):
         self._stored = stored_classes(self, stage) if stage == "fit" else self._classes_of_model()
         folder = self._find(stage)
         if self.trainer is None or self.trainer.local_rank == 0:  # a warning would be shown on the first node only
-            for note in folder.notes() + folder.doubts:
+            for note in folder.notes() + folder.warnings:
                 print(f"warning: {printable(note)}", file=sys.stderr)
         lines = self._summary(folder)
         if stage == "test":
-            lines = [
-                f"Testing on {self._shares['test'].total:,} images of {self.test_path or self.path}: {self._origins['test']}"
-            ]
+            source = f"{self.test_path or self.path} (split: {self.tested_split}): {self._origins['test']}"
+            lines = [f"Testing on {self._shares['test'].total:,} images of {source}"]
         for line in lines:
             rank_zero_info(printable(line))
         build_network(self.trainer, self, stage)
@@ -203,8 +207,9 @@ class PictureFolder(DividedData):
         if stage == "test" and not any(gather(self.trainer, bool(self.splits["test"]))):
             for by_split in (self.splits, fingerprints, self._origins):
                 by_split["test"] = by_split["val"]  # type: ignore[assignment]
+            self.tested_split = "val"
             if self.splits["test"]:
-                folder.doubts.append(f"{self.path} {NO_TEST_SPLIT}")
+                folder.warnings.append(f"{self.path} {NO_TEST_SPLIT}")
         self._fingerprints = fingerprints
         for split, images in self.splits.items():
             self._shares[split] = Shares(self.trainer, fingerprints[split], len(images), at_random=split == "train")
@@ -232,12 +237,12 @@ class PictureFolder(DividedData):
         self._found = set(chain.from_iterable(gather(self.trainer, sorted(folder.labels()))))
         if self._typed_classes is not None:
             self._given = spelled(self._typed_classes, self._found)
-        own = RankClasses.of(self.splits, self._given, by_folders=not (self._is_packed or folder.tables))
+        own = RankClasses.of(self.splits, self._given, by_folders=folder.classes_from is None)
         ranks, orders = zip(*gather(self.trainer, (tuple(own), folder.declared)), strict=True)
         declared = as_declared(self._found, common_order(orders), self.ignore_labels)
-        self.classes, doubts = agree([RankClasses(*rank) for rank in ranks], stage == "fit", declared)
+        self.classes, notes = agree([RankClasses(*rank) for rank in ranks], stage == "fit", declared)
         self._labels = self._given or [name for name in self.classes if name in self._found]
-        folder.doubts += doubts
+        folder.warnings += notes
         if stage == "fit" and len(self._labels) < 2:
             hint = f", or name {Path(self.path, own.train[0])}" if own.inner else ""
             remedy = "make a subfolder for each class, or a table (--data.labels)"
@@ -256,8 +261,9 @@ class PictureFolder(DividedData):
         if folder.classes_from is not None:
             folder.unify_labels(self._given or ())
         folder.skip_labels(self.ignore_labels)
+        self.tested_split = "test"
         if test_path or (stage == "test" and split_of(root.name, alone=True) == "test"):
-            folder.keep_for_testing()
+            self.tested_split = folder.keep_for_testing()
         if self._is_packed:
             folders.note_looks(folder, self.check, self._given_bits)
         else:
@@ -283,6 +289,13 @@ class PictureFolder(DividedData):
         account = Account(split_by, wanted.split)
         found = sources.shards_of(path, wanted, uses, account)
         account.inner = found.inner
+        refuse_doubts(found.doubts if stage == "fit" else ())
+        needed = ["train", "val"]
+        if stage == "test":
+            present = {source.split for source in found.sources}
+            needed = [use for use in ("test", "val", "train") if use in present][:1]
+        missing = doubts_about_missing([name for use in needed for name in found.missing.get(use, ())])
+        refuse_doubts(() if self.allow_missing_shards or has_other_nodes(self.trainer) else missing)
         self._is_packed = bool(found.sources)
         unnamed = {*(self._given or self._stored), *self.ignore_labels}.difference(*found.classes.values())
         if any(map(str.isdigit, unnamed)):  # the model or the options know classes by number
@@ -318,7 +331,7 @@ class PictureFolder(DividedData):
                 splits[split] = select(images, chosen)
                 content[split] = numbers[chosen]
             self._origins["val"] = "some of each class" if splits["val"] else "none"
-        folder.doubts += holdout.doubts_about_copies(splits, content)
+        folder.warnings += holdout.warnings_about_copies(splits, content)
 
     def shared_facts(self) -> dict[str, Any]:
         """Return what all sites must agree on, by the option that sets it."""
@@ -354,7 +367,7 @@ class PictureFolder(DividedData):
         counts = {split: counts_of(own) for split, own in self.splits.items()}
         names = list(dict.fromkeys([*self.classes, *counts["test"]]))
         width = max(map(len, ["class", *names]))
-        lines = [*self._summary(folder), *folder.notes(), *(f"warning: {doubt}" for doubt in folder.doubts)]
+        lines = [*self._summary(folder), *folder.notes(), *(f"warning: {note}" for note in folder.warnings)]
         lines += ["", f"{'class':<{width}}" + "".join(f"{s:>9}" for s in counts)]
         lines += [f"{name:<{width}}" + "".join(f"{count[name]:>9,}" for count in counts.values()) for name in names]
         rows = {}
@@ -477,7 +490,7 @@ class PictureFolder(DividedData):
         return set(self._data_sets("train"))
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Compare the options, and let the epoch begin again if a run continues with other images."""
+        """Refuse to continue a run with other images. If the package or the set of machines has changed, the epoch begins again."""
         trainer = self.trainer
         assert trainer is not None
         if trainer.state.fn != "fit":
@@ -486,9 +499,14 @@ class PictureFolder(DividedData):
         if has_unseen_replicas(trainer):  # each machine chooses its own
             del now["--data.batch_size"]
         resuming.compare(trainer, state_dict.get("options", now), now, may_change=now)
-        if can_compare(trainer) and state_dict.get("sites") != self._data_sets("train"):
-            holds_out_the_same = state_dict.get("held_out") == self._held_out()
-            self._history.change_rows(f"{trainer.ckpt_path} was trained on different images", holds_out_the_same)
+        before, present = set(state_dict.get("sites", ())), self.training_sets()
+        if not can_compare(trainer) or before == present:
+            return
+        # A machine with its own images may have been added or removed.
+        if not (state_dict.get("other_rules") or before < present or present < before):
+            raise resuming.another_run(trainer, "other training images")
+        holds_out_the_same = state_dict.get("held_out") == self._held_out()
+        self._history.change_rows(f"{trainer.ckpt_path} was trained on different images", holds_out_the_same)
 
 
 def _checked_policy(aa: str | None) -> str | None:

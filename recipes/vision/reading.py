@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import warnings
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -35,6 +36,12 @@ SUFFIXES = frozenset(
         ".webp",
     ]
 )
+MAX_PIXELS = 2**28
+"""The size of the largest image: 268 megapixels, where the cameras of phones have up to 200."""
+# Pillow's own limit is lower, holds for every crop too, and names no file.
+if Image.MAX_IMAGE_PIXELS is not None and Image.MAX_IMAGE_PIXELS < MAX_PIXELS:
+    Image.MAX_IMAGE_PIXELS = MAX_PIXELS
+    warnings.filterwarnings("error", category=Image.DecompressionBombWarning)
 FULL_BITS = 16
 """The bits of white in a deep image, unless the data shows fewer."""
 
@@ -129,11 +136,15 @@ def _upright(file: str, at_least: int | None, content: bytes | None) -> tuple[Im
     try:
         # Given a name, Pillow maps an uncompressed TIFF into memory with the size that it has after it is turned.
         with open(file, "rb") if content is None else io.BytesIO(content) as stream, Image.open(stream) as stored:
+            if stored.width * stored.height > MAX_PIXELS:
+                raise Image.DecompressionBombError
             if at_least is not None:
                 stored.draft(None, (at_least, at_least))
             partial = stored.format == "TIFF" and _has_more(stored)
             stored.load()
             return ImageOps.exif_transpose(stored) or stored, partial
+    except (Image.DecompressionBombError, Image.DecompressionBombWarning) as error:
+        raise RefusalError(f"{file} (has more than {MAX_PIXELS:,} pixels; scale it down)") from error
     except Exception as error:  # Pillow's decoders raise many kinds
         reason = "not an image that Pillow reads" if isinstance(error, Image.UnidentifiedImageError) else error
         raise RefusalError(f"{file} ({reason})") from error

@@ -30,13 +30,13 @@ from .._common.account import Account, partitions
 from .._common.data_sets import formats
 from .._common.data_sets.cache import Entry, fill, key_of
 from .._common.splits import split_of_path
-from .._common.survey import Survey, cells_of
+from .._common.survey import cells_of
 from .._common.wording import listed
 from .._common.workers import Bar
 from . import labels, reading, shard_rows
 from .images import ENTRY, hash_of
 
-_VERSION = 6
+_VERSION = 7
 """Raise it when the same shard may give another index."""
 _CHUNK = 32
 """Rows that are in memory at once. Without ``check``, only the first so many are decoded."""
@@ -182,10 +182,10 @@ def _write(options: Options, entry: Entry, plain: Path) -> None:
 
 def _splits(file: Path, options: Options, about: About, rows: list[tuple[str, dict[str, str]]]) -> list[str]:
     """Judge the columns by the cells of all rows. Return the split of each row: by a column, or else the one that it has."""
-    survey = Survey(cells for _, cells in rows if options.needs_labels)
+    account = Account(split_by=options.split_by)
+    survey = account.survey(labels.LABELS, (cells for _, cells in rows if options.needs_labels))
     inputs = next((name for name, role in about.columns.items() if role == "inputs"), "")
     fitting = [] if options.columns else list(labels.columns_among(survey.counts, labels.LABELS))
-    account = Account(split_by=options.split_by)
     marks = account.judge(file, survey, [inputs, about.label_column or ""], fitting, is_whole=False)
     about.columns |= {name: "splits" for name in survey.counts if repr(name) in account.roles}
     return [marks.split_in(cells) or split for split, cells in rows]

@@ -13,14 +13,14 @@ import numpy as np
 
 from lightning_dopt.errors import RefusalError
 
-from .._common.account import Account, emptiness
+from .._common.account import Account, emptiness, refuse_doubts
 from .._common.data_sets import layouts
 from .._common.data_sets.choice import Selection, Source, rows_in_slices
 from .._common.data_sets.names import may_be_classes
 from .._common.errors import InputError
 from .._common.labels import common_order
 from .._common.splits import split_of
-from .._common.wording import listed
+from .._common.wording import listed, option
 from . import folders, shard_index
 from .folders import Folder
 from .images import PackedImages, Picture, Shard
@@ -38,7 +38,7 @@ def scan(found: Selection, options: Options, cache: str | None, rules: folders.R
         ValueError: a shard cannot be used, or none has an image with a class.
     """
     account.refuse_logged_tables(source.file.absolute() for source in found.sources)
-    folder = Folder(account, doubts=list(found.doubts))
+    folder = Folder(account, warnings=list(found.notes))
     indexed = _indexed(folder, found.sources, options, cache)
     for split in folder.splits:
         if archives := [(source, index) for source, index in indexed if index.about.keys and source.split == split]:
@@ -53,7 +53,7 @@ def scan(found: Selection, options: Options, cache: str | None, rules: folders.R
             about.labels = [names.get(label, label) for label in about.labels]
     folder.declared = common_order(about.classes for about in labeled)
     if not folder.declared and not rules.classes and any(about.classes for about in labeled):
-        folder.doubts.append("the shards number their classes differently; --data.classes sets the model's order")
+        folder.warnings.append("the shards number their classes differently; --data.classes sets the model's order")
     for role in ("inputs", "labels", "splits", "unused columns"):
         account.note(role, (repr(name) for about in labeled for name in about.columns if about.columns[name] == role))
     if labeled:
@@ -62,7 +62,7 @@ def scan(found: Selection, options: Options, cache: str | None, rules: folders.R
     if labeled and labeled[0].label_column and folder.labels() == {""}:
         account.faults.append(emptiness(labeled[0].label_column))
     if account.split is None:
-        account.refuse_doubts(_doubts_about_training(found, folder.labels()))
+        refuse_doubts(_doubts_about_training(found, folder.labels()))
     folder.skip_labels([""], "without a class")
     advice = "" if labeled or folder.tables else " in a folder of a class, or in a table (--data.labels)"
     folder.refuse_empty(f"{listed((source.file for source in found.sources), 3)}: no usable image{advice}")
@@ -76,7 +76,7 @@ def _doubts_about_training(found: Selection, labels: Collection[str]) -> list[st
     if may_be_classes(names) and "train" not in map(split_of, labels):
         return [f"{listed(names)} may be different splits; name one in --data.path, or pass --data.split all"]
     if "+" in joined and not split_of(joined):
-        return [f"the shards have several splits; name those to train on, as in --data.split {joined}"]
+        return [f"the shards have several splits; name those to train on, as in {option('split', joined)}"]
     return []
 
 
@@ -119,7 +119,6 @@ def _naming_tables(folder: Folder, archives: Indexed) -> Iterator[None]:
     except RefusalError as error:
         error.args = (renamed(str(error)),)
         raise
-    folder.doubts = list(map(renamed, folder.doubts))
     folder.classes_from = folder.classes_from and renamed(folder.classes_from)
 
 

@@ -46,7 +46,10 @@ def shards_of(path: str, wanted: Wanted, uses: Collection[str] | None, account: 
         about = card.of_local(root, names, wanted.config, is_folder)
         if is_folder:
             about.compare_counts(root)
-        return select(root, about, wanted if uses else everything, is_on_hub=False)
+        found = select(root, about, wanted if uses else everything, is_on_hub=False)
+    if not is_folder and not glob.has_magic(path):  # the user has named each shard
+        found.missing.clear()
+    return found
 
 
 def _named_by(path: str) -> list[Path]:

@@ -13,13 +13,15 @@ from lightning_dopt.files import suffix
 
 from .._common.account import Account
 from .._common.data_sets.layouts import Place
-from .._common.splits import split_of
-from .._common.unread import ABOUT_DATA, beside, unread_lists
+from .._common.splits import split_of, split_of_path
+from .._common.unread import ABOUT_DATA, beside, lists_above, unread_lists
+from .._common.wording import option
 from . import lists
 from .labels import Finder, LabelTable, Row, file_names, is_table, naming_images, tables_among
+from .reading import is_image
 
 _PRECEDENCE = ("train", None, "val", "test")
-_ADVICE = "list their paths in train.txt and test.txt"
+_ADVICE = "list their paths in train.txt and test.txt, in the folder or next to it"
 
 
 class Tables:
@@ -35,6 +37,7 @@ class Tables:
     def __init__(self, names: list[str], others: Mapping[Path, str], columns: Sequence[str] | None, account: Account):
         self._names, self._others, self._columns, self._account = names, others, columns, account
         self._beside: set[Path] = set()
+        self._root: Path | None = None
 
     @cached_property
     def _images(self) -> set[str]:
@@ -55,7 +58,8 @@ class Tables:
             *(file for file, name in self._others.items() if is_table(name) and name.count("/") <= depth + 1),
         }
         self._others = {file: name for file, name in self._others.items() if self._account.keeps(name)}
-        near = lists.about(root) if root.is_dir() else []
+        self._root = root if root.is_dir() else None
+        near = lists.about(root) if self._root else []
         self._beside = {*near}.intersection(beside(root) if near else ())
         files.update(file for file in (*self._others, *near) if lists.is_list(file.name))
         # A file such as train.parquet may be a large set of other data.
@@ -74,7 +78,7 @@ class Tables:
 
         Args:
             tables: They name images.
-            of_folders: The splits that folders have. A list with such a name only repeats them.
+            of_folders: The splits that folders have. A list with such a name usually only repeats them.
 
         Raises:
             ValueError: nothing has splits, but files are named as if they did.
@@ -83,6 +87,9 @@ class Tables:
         for table in tables if self._account.split_by != "none" else ():
             if table.has_header or split_of(table.file.name) not in of_folders:
                 rows[table.file] = [(name, str(row.split)) for name, row in self.rows(table, False) if name]
+            elif split_of(table.file.name) != "train":
+                with suppress(RefusalError):  # a name fits several images of that split
+                    rows[table.file] = self._in_training(table)
         folds = {file: [*map(int, re.findall(r"\d+", "/".join(file.parts[-2:])))] for file in rows if rows[file]}
         pairs = {(name, split_of(split)) for own in rows.values() for name, split in own}
         if len(pairs) > len(dict(pairs)):
@@ -99,6 +106,14 @@ class Tables:
         if not of_folders and not chosen and self._account.split_by is None:
             chosen = self._by_prefixes()
         return dict(sorted(chosen, key=lambda pair: _PRECEDENCE.index(split_of(pair[1]))))
+
+    def _in_training(self, table: LabelTable) -> list[tuple[str, str]]:
+        """Return the images of a held-out list that lie in a folder for training."""
+        trained = {name for name in self._names if split_of_path(name.split("/")[:-1]) in ("train", None)}
+        files = file_names(row.file for row in table.rows(self._account, False))
+        if files.isdisjoint(file_names(trained)):  # which spares an index of all paths
+            return []
+        return [(name, str(row.split)) for name, row in self.rows(table, False) if name in trained]
 
     def _by_prefixes(self) -> list[tuple[str, str]]:
         """Return the split of each image if all are named so, as ``train_1.jpg`` and ``test_1.jpg`` are."""
@@ -120,7 +135,12 @@ class Tables:
             for files in (self._others, self._beside)
         )
         found = [self._others.get(file, file) for file in unread_lists(inside, near, are_images)]
+        if self._root and not found and self._account.split_by is None:
+            found += (file for file in lists_above(self._root, self._is_image) if file.stem.casefold() not in stems)
         self._account.refuse_unread(found, _ADVICE)
+
+    def _is_image(self, word: str) -> object:
+        return ("/" in word or is_image(word)) and self._finder.candidates(word)
 
     def _holds_out(self, table: LabelTable) -> bool:
         """Check for a table such as ``test/labels.csv`` that names images outside its folder."""
@@ -143,7 +163,7 @@ class Tables:
                 labels = {name: row.label for name, row in self.rows(table) if name in places and row.label}
             pairs = {(places[name][1], labels[name]) for name in labels.keys() - lacking}
             if table.has_header and any(len(pairs) > len(set(side)) for side in zip(*pairs, strict=True)):
-                advice = f"choose with --data.labels {table.file}, or with --data.labels CLASS/"
+                advice = f"choose with {option('labels', str(table.file))}, or with --data.labels CLASS/"
                 raise RefusalError(f"{table.file} has other classes in {table.label!r} than the folders; {advice}")
             places |= {name: (places[name][0], labels[name]) for name in lacking if labels.get(name) in classes}
             self._account.note("further labels", [table.file])

@@ -44,7 +44,7 @@ def read_images(path: str, split: str | None = None, split_by: str | None = None
     folder.skip_labels(rules.get("ignored", ()))
     folders.examine(folder, root, check=True)
     folder.leave_out_copies(holdout.contents(folder.splits, reads_all=False))
-    for doubt in folder.notes() + folder.doubts:
+    for doubt in folder.notes() + folder.warnings:
         warnings.warn(doubt, stacklevel=1)
     images = folder.splits["train"]
     return Source(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -57,6 +58,7 @@ def save_images(folder: str, train: int, val: int) -> None:
 def test_the_epoch_begins_again_and_the_best_scores_are_cleared(strategy: str) -> None:
     for folder, sizes in {"same": (16, 4), "more": (20, 4), "other": (20, 6)}.items():
         save_images(folder, *sizes)
+    state_dict = PictureFolder.state_dict
 
     def fit(run: str, folder: str, steps: int, ckpt_path: str | None = None) -> tuple:
         batches = Batches()
@@ -72,6 +74,12 @@ def test_the_epoch_begins_again_and_the_best_scores_are_cleared(strategy: str) -
     def resumed(folder: str, steps: int) -> tuple:
         run = f"runs/{folder}"
         assert fit(run, "same", 6)[0][-1] == (1, 1)
+        if folder != "same":
+            with pytest.raises(ValueError, match="other training images"):
+                fit(run, folder, steps, f"{run}/step=6.ckpt")
+            with mock.patch.object(PictureFolder, "state_dict", lambda data: state_dict(data) | {"other_rules": True}):
+                run += "_of_other_rules"
+                fit(run, "same", 6)
         return fit(run, folder, steps, f"{run}/step=6.ckpt")
 
     def job(rank: int) -> None:

@@ -192,7 +192,7 @@ def test_a_table_that_contradicts_the_folders_is_chosen_or_not() -> None:
         ("{label}/clip{k}", "read"),
         ("site_{half}/{label}", "refused"),
         ("202{half}/{label}", "refused"),
-        ("{place}/{label}", "warned"),
+        ("{place}/{label}", "refused"),
         ("{label}/{label}-{place}", "read"),
     ],
 )
@@ -203,7 +203,7 @@ def test_the_level_of_the_classes(pattern: str, outcome: str, capsys) -> None:
         assert images("set")["train"] == list(enumerate(LABELS))
         assert "warning" not in capsys.readouterr().err
         return
-    said = refusal(lambda: images("set")) if outcome == "refused" else images("set") and capsys.readouterr().err
+    said = refusal(lambda: images("set"))
     assert images("set", **advised(said, 1))["train"] == list(enumerate(LABELS))
     assert {label for _, label in images("set", **advised(said))["train"]}.isdisjoint(LABELS)
     assert "warning" not in capsys.readouterr().err
@@ -225,11 +225,10 @@ def test_the_level_of_the_classes_of_documents(outer: str) -> None:
 
 
 @pytest.mark.parametrize(("top", "inner"), [(("cat", "dog"), ("rome", "oslo")), (("rome", "oslo"), ("cat", "dog"))])
-def test_the_level_of_the_classes_in_several_archives(top: tuple, inner: tuple, capsys) -> None:
+def test_the_level_of_the_classes_in_several_archives(top: tuple, inner: tuple) -> None:
     for k, name in enumerate(top):
         write_tar(Path(f"set/{name}.tar"), {f"{name}/{own}/1.png": image(2 * k + j) for j, own in enumerate(inner)})
-    assert {label for _, label in images("set")["train"]} == set(top)
-    said = capsys.readouterr().err
+    said = refusal(lambda: images("set"))
     for number, classes in enumerate((top, inner)):
         assert Counter(label for _, label in images("set", **advised(said, number))["train"]) == dict.fromkeys(
             classes, 2

@@ -131,7 +131,7 @@ def test_local_texts_have_splits_and_configurations() -> None:
     assert texts(split="train+unsupervised") == [[0, 1, 4, 5], [2, 3]]
     configs = {"a": {"train": "data/t*"}, "b": {"train": "data/u*", "dev": "data/t*"}}
     Path("set/README.md").write_bytes(hub.card(configs))
-    with pytest.warns(UserWarning, match=r"--data\.config.*all are joined"):
+    with pytest.raises(ValueError, match=r"--data\.config"):
         texts()
     assert texts(config="b") == [[4, 5], [0, 1]]
 

@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from recipes._common.data_sets import cache
-from recipes._common.data_sets.names import doubts_about_count
+from recipes._common.data_sets.names import missing_shards
 from recipes.vision import shard_rows
 from recipes.vision.images import PackedImages, hash_of
 from recipes.vision.inputs import ImageInputs
@@ -119,10 +119,10 @@ def test_archives_of_bare_images_are_refused_with_advice_that_works() -> None:
     assert read("photos").classes == ["cat", "dog"]
 
 
-def test_joined_configurations_and_a_lone_validation_split_get_advice_that_works(capsys) -> None:
+def test_joined_configurations_and_a_lone_validation_split_get_advice_that_works() -> None:
     write("a/train/0.tar b/train/0.tar c/val-0.tar")
-    read()
-    assert "joins a/train, b/train; --data.config" in capsys.readouterr().err
+    with pytest.raises(ValueError, match=r"a/train, b/train may be different .* --data\.config"):
+        read()
     assert numbers(config="b") == [[2, 3], []]
     with pytest.raises(ValueError, match=r"--data\.split val$"):
         read("set/c")
@@ -153,12 +153,13 @@ def test_the_card_names_configurations_and_splits() -> None:
     assert numbers("set/full/a.tar") == [[0, 1], []]
 
 
-def test_the_info_of_timm_names_splits_and_shards(capsys) -> None:
+def test_the_info_of_timm_names_splits_and_shards() -> None:
     write("a-0.tar a-1.tar b-0.tar")
     splits = {"train": {"filenames": "a-{0..2}.tar"}, "validation": {"filenames": ["b-0.tar"]}}
     Path("set/_info.json").write_text(json.dumps({"splits": splits}))
-    assert numbers() == numbers("set/*.tar") == [[0, 1, 2, 3], [4, 5]]
-    assert "missing: a-2.tar" in capsys.readouterr().err
+    with pytest.raises(ValueError, match=r"missing: a-2\.tar"):
+        read()
+    assert numbers(allow_missing_shards=True) == numbers("set/*.tar") == [[0, 1, 2, 3], [4, 5]]
 
 
 @pytest.mark.parametrize(
@@ -173,11 +174,11 @@ def test_the_text_files_of_clip_benchmark_name_classes_and_shards(listed: str, c
     write_tar(Path("set/train/0.tar"), members)
     Path("set/train/nshards.txt").write_text("2\n")
     Path("set/classnames.txt").write_bytes(listed.encode())
-    data = read()
+    with pytest.raises(ValueError, match=r"missing: train/1\.tar"):
+        read()
+    data = read(allow_missing_shards=True)
     assert data.classes == [image.label for image in data.splits["train"]][::-1] == (classes or ["0", "1", "2"])
-    said = capsys.readouterr().err
-    assert "missing: train/1.tar" in said
-    assert ("classnames.txt" in said) == (classes is None)
+    assert ("classnames.txt" in capsys.readouterr().err) == (classes is None)
 
 
 def test_messages_name_a_table_by_its_archive() -> None:
@@ -216,7 +217,7 @@ def test_a_zip_file_and_a_table_next_to_an_archive_get_advice_that_works() -> No
     ],
 )
 def test_missing_shards_are_named(names: str, missing: str | None) -> None:
-    assert re.findall("missing: (.*);", "".join(doubts_about_count(names.split()))) == [missing] * bool(missing)
+    assert missing_shards(Path("set"), names.split()) == [missing] * bool(missing)
 
 
 @pytest.mark.parametrize("place", ["file", "card"])
@@ -326,8 +327,11 @@ def test_a_start_makes_an_object_only_for_the_image_that_it_shows() -> None:
 
 @pytest.mark.parametrize("path", ["set", "set/*.tar"])
 @pytest.mark.parametrize("other", ["cat.", "\uff43\uff41\uff54"])
-def test_a_damaged_card_and_a_second_spelling_are_named(path: str, other: str, capsys) -> None:
+def test_a_damaged_card_and_a_second_spelling_are_refused(path: str, other: str) -> None:
     write_tar(Path("set/a.tar"), {"cat/1.png": IMAGES[0][1], f"{other}/1.png": IMAGES[1][1]})
     Path("set/_info.json").write_text('{"splits": {},}')
-    read(path)
-    assert re.search(r"_info.json is not understood.*are two classes", capsys.readouterr().err, re.DOTALL)
+    with pytest.raises(ValueError, match=r"_info.json is not understood.*--data\.split train"):
+        read(path)
+    with pytest.raises(ValueError, match=r"a class is spelled.*--data\.classes"):
+        read(path, split="train")
+    assert read(path, split="train", classes=["cat", other]).classes == ["cat", other]

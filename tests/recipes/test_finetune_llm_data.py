@@ -173,8 +173,11 @@ def test_padding_is_no_text_and_numbers_keep_their_spelling(tmp_path: Path) -> N
 
 def test_a_table_with_unknown_columns_is_not_taken_for_prose_in_silence(tmp_path: Path) -> None:
     file = write(tmp_path / "a.txt", "de\ten\nja\tyes\n")
-    with pytest.warns(UserWarning, match="if it is a table, set --data.columns"):
+    with pytest.raises(ValueError, match=r"looks like a table; set --data\.columns.*\.md"):
         read(file)
+    assert read(write(tmp_path / "a.md", "de\ten\nja\tyes\n")) == [Text("de\ten\nja\tyes")]
+    with pytest.raises(ValueError, match="the columns are 'de', 'en'"):
+        read(write(tmp_path / "b.txt", "de,en\nja,yes\n"), ["de", "fr"])
     assert read(file, ["de", "en"]) == [Chat(turns("ja", "yes"))]
     with pytest.raises(ValueError, match="names 'de', 'fr', but the columns are 'de', 'en'"):
         read(file, ["de", "fr"])
@@ -232,7 +235,8 @@ def test_tool_calls_are_the_same_in_every_spelling(tmp_path: Path) -> None:
 )
 def test_the_names_of_splits(train: str, val: str, test: str) -> None:
     named = {"train": [Path(train)], "val": [Path(val)], "test": [Path(test)]}
-    assert files.splits(".", [file for (file,) in named.values()]) == named
+    assert files.splits(".", [file for (file,) in named.values()], doubts := []) == named
+    assert not doubts
 
 
 # ---------------------------------------------------------------------- tokens

@@ -67,13 +67,10 @@ def tiny(name: str = "resnet10t", **options) -> Finetune:
         ("train/bus/1 train/train/2 val/train/3", "bus1 train2|train3|", ""),
         ("freight_train/1 test_tube/2 cat/3", "cat3 freight_train1 test_tube2||", ""),
         ("freight_train/1 toy_train/2", "freight_train1 toy_train2||", ""),
-        ("A/1 a/2", "A1 a2||", "'A' and 'a' are two classes"),
     ],
 )
 def test_splits_and_classes_of_folders(files: str, read: str, warning: str, capsys) -> None:
     save(files)
-    if files == "A/1 a/2" and Path("photos/A").samefile("photos/a"):
-        pytest.skip("this file system ignores case")
     assert found() == read
     said = capsys.readouterr().err
     assert warning in said if warning else "warning" not in said

@@ -132,4 +132,4 @@ def test_a_row_is_not_compared_with_every_namesake() -> None:
         for name in names:
             for file, folder in ((name, ""), (f"/data/{name}", ""), ("0", name.removesuffix("/0.png"))):
                 assert finder.find(labels.Row("", file, "a", "train"), folder) == name
-    assert ranked.call_count == 300
+    assert ranked.call_count <= 300

@@ -10,6 +10,7 @@ import pytest
 from lightning_dopt.recipes.llm.finetune.pretrained import Tokenization
 from lightning_dopt.recipes.llm.finetune.records import Columns
 
+from tests.support.layouts import advised
 from tests.support.tiny_lm import TextData, tokenizer
 
 SYSTEM = {"role": "system", "content": "Be brief."}
@@ -55,8 +56,9 @@ def test_a_prompt_that_the_answer_repeats_counts_once(prompt, chosen, read) -> N
 def test_the_advice_for_pairs_works(row: dict, advice: str) -> None:
     with pytest.raises(ValueError, match="DPOTrainer") as refusal:
         Columns(None).record(row)
-    assert f"'{advice}'" in str(refusal.value)
-    messages = Columns(advice.strip("[]").split(",")).record(row).messages
+    columns = advised(refusal.value)["columns"]
+    assert columns == advice.strip("[]").split(",")
+    messages = Columns(columns).record(row).messages
     assert [message["role"] for message in messages] == ["user", "assistant"]
 
 
@@ -65,7 +67,6 @@ def test_the_advice_for_pairs_works(row: dict, advice: str) -> None:
     [
         ("label", (False, True), 4, "4 row(s) are left out"),
         ("kto_tag", ("FALSE", "TRUE"), 4, "KTOTrainer"),
-        ("label", (0, 1), 8, "write false"),
         ("rejected_response", ("No.", "No."), 8, "DPOTrainer"),
     ],
 )

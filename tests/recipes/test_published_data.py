@@ -22,6 +22,7 @@ from lightning_dopt.recipes.llm.pretrain import Pretraining
 from lightning_dopt.cli.data import data as dopt_data
 from lightning_dopt.export import export_checkpoint
 from lightning_dopt.files import FileError, read_text
+from tests.support.layouts import advised
 from tests.support.tiny_lm import TextData, finetune, logits, save_model, tokenizer, transformers
 from tests.support.trainer_tools import trainer
 
@@ -114,14 +115,15 @@ def test_what_is_no_class() -> None:
         with pytest.raises(ValueError, match="has several labels"):
             classes(labeled(several))
     write("a.jsonl", '{"text": "a", "label": 0, "label_text": "x"}\n{"text": "b", "label": 1}\n')
-    with pytest.raises(ValueError, match=r"--data\.columns '\[text,label\]'"):
+    with pytest.raises(ValueError, match=r'--data\.columns .\["text","label"\]'):
         classes("a.jsonl")
 
 
 @pytest.mark.parametrize("labels", ["0 1 -1", "a b NA", "1 2 3.8", "a b a;b", "0 1 neg"])
-def test_a_doubtful_class_is_named(labels) -> None:
-    with pytest.warns(UserWarning, match=f"'{labels.split()[-1]}' are trained as classes"):
+def test_a_doubtful_class_is_refused_until_the_classes_are_listed(labels) -> None:
+    with pytest.raises(ValueError, match=f"label.s. '{labels.split()[-1]}' ") as refusal:
         classes(labeled(*labels.split()))
+    assert sorted(classes("rows.tsv", **advised(refusal.value, -1))) == sorted(labels.split())
 
 
 @pytest.mark.parametrize("labels", ["-1 1", "-2 -1 0 1 2", "World Sci/Tech", "C C++", "arts/film arts/music"])
@@ -193,7 +195,7 @@ def test_what_a_run_writes_is_no_data(recwarn) -> None:
 )
 def test_a_title_is_no_split(train, val) -> None:
     train, val = ([Path(f"{name}.txt") for name in names.split()] for names in (train, val))
-    assert files.splits(".", train + val) == {"train": train, "val": val, "test": []}
+    assert files.splits(".", train + val, []) == {"train": train, "val": val, "test": []}
 
 
 # ---------------------------------------------------------------------- duplicates and long rows

@@ -347,8 +347,10 @@ def test_another_run_is_not_resumed(trained: tuple[Path, Finetune], tmp_path: Pa
         resume(tiny())
     with pytest.raises(InputError, match="the input size"):
         resume(tiny(name, image_size=48))
+    with pytest.raises(InputError, match=r"--model\.lr .*allow_changes = True"):
+        resume(tiny(name, lr=1e-7))
     (path / "a" / "0.png").unlink()
-    with pytest.warns(UserWarning, match="was trained on different images"):
+    with pytest.raises(InputError, match=r"a run with other training images.*--name"):
         resume(tiny(name))
     (path / "c").rename(path / "d")
     with pytest.raises(InputError, match=r"the classes \['a', 'b', 'c'\], not \['a', 'b', 'd'\]"):

@@ -81,8 +81,13 @@ def sizes(splits: dict) -> list[int]:
     return [len(own) for own in splits.values()]
 
 
+def pasted(message: object) -> list[list[str]]:
+    """Return the words that a shell makes of each option that a message advises with a value."""
+    value = r"""(?:'[^']*'|"[^"]*"|[^\s,;)'"])+"""
+    return [shlex.split(advice) for advice in re.findall(rf"--data\.\w+ (?!chooses|or ){value}", str(message))]
+
+
 def advised(message: object, number: int = 0) -> dict:
-    """Return one of the options that a message advises, as the command line would parse it."""
-    name, value = re.findall(r"--data\.(\w+) ('[^']+'|[^\s,;)]+)", str(message))[number]
-    (value,) = shlex.split(value)
-    return {name: yaml.safe_load(value) if value.startswith("[") else value}
+    """Return one of these options as an argument of a data module. ``test_advice.py`` takes them through ``dopt``."""
+    name, value = pasted(message)[number]
+    return {name.removeprefix("--data."): yaml.safe_load(value) if value.startswith("[") or value == "true" else value}

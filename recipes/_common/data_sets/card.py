@@ -19,10 +19,11 @@ from lightning_dopt.files import first_line, read_bytes, read_text
 
 from ..errors import InputError
 from ..labels import label_name
-from ..splits import split_of
+from ..splits import split_of, split_of_path
 from ..wording import listed
 
 FILES = ("README.md", "_info.json", "info.json", "classnames.txt")
+_BY_NAMES = "correct it, or pass --data.split train to go by the names of the files"
 _RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
 
 
@@ -54,8 +55,11 @@ class Card:
         """The shards of each split; empty if only their names tell that."""
         self.classes: dict[str, list[str]] = {}
         """For each column of numbered classes, their names."""
-        self.missing: list[str] = []
+        self.missing: dict[str, list[str]] = {}
+        """For each split, the shards that it should have, too."""
         self.doubts: list[str] = []
+        """Stop a run unless it names its split."""
+        self.notes: list[str] = []
         self._config = config
         self._has_configs = False
         for name, file in texts.items():
@@ -69,7 +73,7 @@ class Card:
             except InputError:
                 raise
             except (ValueError, TypeError, KeyError, AttributeError, yaml.YAMLError) as error:
-                self.doubts.append(f"{file} is not understood ({first_line(error)}); the files' names give the splits")
+                self.doubts.append(f"{file} is not understood ({first_line(error)}); {_BY_NAMES}")
         if config not in (None, "default") and not self._has_configs:
             self.names = [name for name in names if config in name.split("/")[:-1]]
             if not self.names:
@@ -133,9 +137,7 @@ class Card:
         counts = Counter(map(label_name, names))
         # Two of ImageNet's classes are "missile" there, and must not become one.
         if unclear := [repr(name) for name, count in counts.items() if count > 1 or not name]:
-            self.doubts.append(
-                f"{file} has the empty or repeated name(s) {listed(unclear)}; classes keep their numbers"
-            )
+            self.notes.append(f"{file} has the empty or repeated name(s) {listed(unclear)}; classes keep their numbers")
         elif names:
             self.classes.setdefault("cls", names)
 
@@ -148,15 +150,15 @@ class Card:
                 continue
             count = read_text(file).strip()
             if not count.isdecimal():
-                self.doubts.append(f"{file} is not a number; missing shards may go unnoticed")
+                self.doubts.append(f"{file} is not a number; {_BY_NAMES}")
                 continue
             expected = (posixpath.join(folder, f"{number}.tar") for number in range(int(count)))
-            self.missing += [name for name in expected if name not in present]
+            split = split_of_path(folder.split("/")) or "train"
+            self.missing.setdefault(split, []).extend(name for name in expected if name not in present)
 
     def _declare(self, patterns: Mapping[str, list[str]]) -> None:
         self.splits = {split: files for split, own in patterns.items() if (files := self._matching(own))}
-        wanted = [pattern for split, own in patterns.items() if split != "test" for pattern in own]
-        self.missing = [pattern for pattern in wanted if not self._matching([pattern])]
+        self.missing = {split: [each for each in own if not self._matching([each])] for split, own in patterns.items()}
 
     def _matching(self, patterns: Sequence[str]) -> list[str]:
         found: list[str] = []
@@ -190,7 +192,7 @@ def of_local(root: Path, names: Sequence[str], config: str | None, is_whole: boo
         except (InputError, OSError):  # the path joins configurations on purpose, or the file is someone else's
             continue
         if top == root:
-            card.doubts = outer.doubts
+            card.doubts, card.notes = outer.doubts, outer.notes
         lists_all = not set(within).difference(*outer.splits.values())
         if lists_all or (top == root and not outer.splits):
             card.classes = outer.classes

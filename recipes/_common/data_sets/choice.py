@@ -14,9 +14,9 @@ from lightning_dopt.files import first_line
 
 from ..errors import InputError
 from ..splits import split_of
-from ..wording import listed
+from ..wording import listed, option
 from .card import Card
-from .names import doubts_about_count, series_in, splits_by_names
+from .names import missing_shards, series_in, splits_by_names
 
 OPTIONS = {"train": "--data.split", "val": "--data.val_split"}
 
@@ -49,6 +49,11 @@ class Selection:
     classes: dict[str, list[str]] = field(default_factory=dict)
     """See :attr:`Card.classes`."""
     doubts: list[str] = field(default_factory=list)
+    """Stop a run that trains."""
+    notes: list[str] = field(default_factory=list)
+    """Say what is left out."""
+    missing: dict[str, list[str]] = field(default_factory=dict)
+    """For each use, the shards that are not there."""
     inner: dict[str, str] = field(default_factory=dict)
     """The split that is wanted for a use, if only folders or rows tell the splits apart."""
     chosen: dict[str, str] = field(default_factory=dict)
@@ -129,6 +134,7 @@ def select(root: Path, card: Card, wanted: Wanted, is_on_hub: bool) -> Selection
     # A local copy may have only the splits for evaluation.
     chosen = choose(splits, split, val_split, are_declared=is_on_hub or bool(named(card.splits, "train")))
     sources = []
+    missing = {}
     for kind, terms in chosen.items():
         for term in terms.split("+"):
             names = [name for each in meant(splits, term) for name in splits[each]]
@@ -138,23 +144,25 @@ def select(root: Path, card: Card, wanted: Wanted, is_on_hub: bool) -> Selection
             _rows_of(cut, 0)  # a mistyped slice is refused before a download
             is_asked_for = kind in given and split_of(term) != kind
             sources += [Source(root / name, name, kind, cut, is_asked_for) for name in names]
-    doubts = card.doubts + doubts_about_count([source.name for source in sources], card.missing)
+    for kind in ("train", "val", "test") if not is_on_hub else ():
+        terms = chosen.get(kind, kind).split("+")
+        known = [name for term in terms for each in meant(card.missing, term) for name in card.missing[each]]
+        missing[kind] = missing_shards(root, [source.name for source in sources if source.split == kind], known)
+    found = Selection(sources, card.classes, notes=list(card.notes), missing=missing, inner=inner, chosen=chosen)
     if unlisted := sorted(set(card.names).difference(*splits.values())):
-        doubts.append(f"left out {listed(unlisted, 3)}, which the data set does not list")
-    if split is None:
-        doubts += _doubts_about_training(splits, sources, chosen.get("train"))
-    return Selection(sources, card.classes, doubts, inner, chosen)
-
-
-def _doubts_about_training(splits: dict[str, list[str]], sources: list[Source], trained: str | None) -> Iterator[str]:
+        found.notes.append(f"left out {listed(unlisted, 3)}, which the data set does not list")
+    if wanted.split is not None:
+        return found
     used = {source.name for source in sources}
     if others := [name for name, own in splits.items() if used.isdisjoint(own)]:
-        joined = "+".join(filter(None, [trained, others[0]]))
-        yield f"left out the split(s) {listed(others)}; to train on one, pass --data.split {joined}"
-    names = [source.name for source in sources if source.split == "train"]
-    series = series_in(names)
-    if len(series) > 1:
-        yield f"training joins {listed(series)}; --data.config chooses a subfolder, and --data.split a name"
+        joined = "+".join(filter(None, [chosen.get("train"), others[0]]))
+        found.notes.append(f"left out the split(s) {listed(others)}; to train on one, pass {option('split', joined)}")
+    found.doubts += card.doubts
+    series = series_in([source.name for source in sources if source.split == "train"])
+    if len(series) > 1 and not card.splits and "+" not in chosen["train"]:
+        advice = f"choose a subfolder with --data.config, or pass {option('split', chosen['train'])} to join them"
+        found.doubts.append(f"{listed(series)} may be different data sets; {advice}")
+    return found
 
 
 def rows_in_slices(counted: Sequence[tuple[Source, int]]) -> Iterator[range]:

@@ -10,9 +10,10 @@ from itertools import count
 from pathlib import PurePosixPath
 
 from ..account import Account, partitions
+from ..labels import as_classes
 from ..splits import split_of, split_of_path
 from ..survey import Survey
-from ..wording import listed
+from ..wording import listed, option
 
 Place = tuple[str, str | None]
 """The split of an image, and its class if a folder names one."""
@@ -80,7 +81,7 @@ def places(paths: Collection[str], classes: Collection[str], depth: int) -> dict
 
 
 def judged(
-    found: dict[str, Place], classes: Collection[str], level: int | None, account: Account, options: Sequence[str]
+    found: dict[str, Place], classes: Collection[str], level: int | None, account: Account, advice: str
 ) -> tuple[dict[str, Place], list[str]]:
     """Correct :func:`places` by all levels of the folders, and return the doubts that an option must settle.
 
@@ -89,7 +90,7 @@ def judged(
         classes: Names that are classes in any case.
         level: The number of folders above the classes, without those of splits; ``None`` judges them.
         account: Gets the folders within the classes.
-        options: The advice that chooses the first level, and that for the second.
+        advice: Names the option that chooses a level.
     """
     rests = {path: f"/{path}/".partition(f"/{label}/")[2].rstrip("/") for path, (_, label) in found.items()}
     pairs = {(top, rests[path].partition("/")[0]) for path, (split, top) in found.items() if top and split == "train"}
@@ -100,7 +101,7 @@ def judged(
         return {path: (split, rests[path] or None) for path, (split, _) in found.items()}, []
     are_holders = all(HOLDER.fullmatch(top) or ("=" in top and split_of(top.partition("=")[0])) for top in tops)
     if level or (is_open and (are_holders or set(inner) <= set(classes))):
-        below, doubts = judged(places({*rests.values()}, classes, 0), classes, level and level - 1, account, options)
+        below, doubts = judged(places({*rests.values()}, classes, 0), classes, level and level - 1, account, advice)
         for path, (split, top) in found.items():
             own, label = below[rests[path]]
             found[path] = (_held_out_by([top or ""]) or own if split == "train" else split), label
@@ -108,14 +109,9 @@ def judged(
     doubts = _doubts_about_splits(pairs, classes)
     kinds = {_NUMBER.sub("", name) for name in inner if not split_of(name, alone=True)}
     if is_open and len(tops) > 1 and len(kinds) > 1:
-        account.note(f"folders within the classes (or {options[1]})", inner)
+        account.note(f"folders within the classes ({advice})", inner)
         if len(inner) < len(pairs):  # either level sorts all images, as with photo/dog and sketch/dog
-            choice = f"the classes may be {listed(tops, 3)} ({options[0]}) or {listed(inner, 3)} ({options[1]})"
-            if _is_series(tops):
-                doubts.append(choice)
-            else:
-                # Nothing tells this from cat/indoor and dog/indoor, which must keep training as they are.
-                account.guesses.append(f"{choice}; the first are taken")
+            doubts.append(f"the classes may be {listed(tops, 3)} or {listed(inner, 3)}; {advice}")
     for path, (split, label) in found.items():
         found[path] = (_held_out_by(rests[path].split("/")) or split if split == "train" else split), label
     return found, doubts
@@ -134,10 +130,14 @@ def _doubts_about_splits(pairs: Collection[tuple[str, str]], classes: Collection
     doubts = []
     for top in sorted(tops.difference(classes)):
         kind = split_of(top, alone=True)
+        if kind is None:
+            continue
         remaining = {name for own, name in pairs if own == top} if kind == "train" else tops - {top}
-        if kind and len(remaining) > 1:
-            remedy = "pass it as --data.path" if kind == "train" else f"pass --data.ignore_labels '[{top}]'"
-            doubts.append(f"the folder {top!r} may be a split; if it is, {remedy}, and if not, set --data.classes")
+        if len(remaining) == 1 and kind != "train" and (top, "") in pairs:  # as test/1.png is next to images/cat/
+            remaining = {name for own, name in pairs if own != top}
+        if len(remaining) > 1:
+            remedy = "pass it as --data.path" if kind == "train" else f"pass {option('ignore_labels', [top])}"
+            doubts.append(f"the folder {top!r} may be a split; if it is, {remedy}; if not, {as_classes(tops)}")
     return doubts
 
 

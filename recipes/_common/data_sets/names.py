@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import glob
+import os
 import posixpath
 import re
 from collections import defaultdict
@@ -58,13 +60,13 @@ def series_in(names: Sequence[str]) -> list[str]:
     return sorted(series)
 
 
-def doubts_about_count(names: Sequence[str], missing: Sequence[str] = ()) -> list[str]:
-    """Name the shards that are known to be ``missing``, or that the numbers in the other names imply."""
+def missing_shards(root: Path, names: Sequence[str], known: Sequence[str] = ()) -> list[str]:
+    """Return the shards that a folder is ``known`` to lack, and those that the numbers in some names imply."""
     series = defaultdict(set)
     for name in names:
         if found := COUNTED.search(name):
             series[name[: found.start(1)], f"-of-{found[2]}", int(found[2])].add(found[1])
-        elif found := _NUMBERED.fullmatch(name):
+        elif "=" not in name and (found := _NUMBERED.fullmatch(name)):  # a partition need not have each number
             series[found[1], found[3], 0].add(found[2])
     implied = []
     for (before, after, count), written in series.items():
@@ -74,7 +76,21 @@ def doubts_about_count(names: Sequence[str], missing: Sequence[str] = ()) -> lis
         expected = range(first, first + count if count else max(numbers))
         if count or (first <= 1 and len(expected) < 2 * len(numbers)):  # other numbers may be years or classes
             implied += [f"{before}{number:0{digits}}{after}" for number in expected if number not in numbers]
-    missing = [*missing, *(name for name in implied if not any(known.startswith(name) for known in missing))]
-    if not missing:
-        return []
-    return [f"{len(missing):,} shard(s) are missing: {listed(missing, 3)}; add them, unless other machines have them"]
+    # A pattern may pass over some on purpose.
+    endings = {os.path.splitext(name)[1] for name in names}
+    folders = {posixpath.dirname(name) for name in implied}
+    files = (posixpath.join(folder, name) for folder in folders for name in glob.glob("*", root_dir=root / folder))
+    present = {_up_to_count(name) for name in files if os.path.splitext(name)[1] in endings}
+    present.update(map(_up_to_count, known))
+    return [*known, *(name for name in implied if name not in present)]
+
+
+def _up_to_count(name: str) -> str:
+    found = COUNTED.search(name)
+    return name[: found.end()] if found else name
+
+
+def doubts_about_missing(missing: Sequence[str]) -> list[str]:
+    """Name the missing shards, if there are any."""
+    advice = "add them, or pass --data.allow_missing_shards true"
+    return [f"{len(missing):,} shard(s) are missing: {listed(missing, 3)}; {advice}"] if missing else []

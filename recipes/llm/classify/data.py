@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import warnings
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,13 +16,14 @@ from lightning_dopt.data import PartitionSampler
 from lightning_dopt.files import read_text
 from lightning_dopt.lightning import rank_zero_info
 
+from ..._common.account import refuse_doubts
 from ..._common.classifier import build_network, has_all, stored_classes
 from ..._common.data_sets import layouts
 from ..._common.data_sharing import PAD, can_compare, gather
 from ..._common.errors import InputError
 from ..._common.given_classes import spelled
-from ..._common.labels import as_declared, common_order, doubts, doubts_about_absent, label_name
-from ..._common.wording import listed
+from ..._common.labels import as_declared, common_order, doubts, label_name, notes_about_absent
+from ..._common.wording import listed, warn
 from ..finetune import files, preview, rows
 from ..finetune.data import TextData
 from ..finetune.dataset import Split
@@ -63,6 +63,7 @@ class LabeledTexts(TextData):
         test_path: Files for ``dopt test``; ``None`` uses the test split of ``path``.
         ignore_labels: Labels that mean "no class"; their rows are skipped.
         split_by: The column that has the splits, or ``none``. ``None`` recognizes it by its values.
+        allow_missing_shards: Use the shards that are there. Otherwise missing ones stop a run on a single machine.
 
     Raises:
         ValueError: an option out of range, or files that cannot be used; with the file, the place and the cause.
@@ -92,6 +93,7 @@ class LabeledTexts(TextData):
         test_path: str | list[str] | None = None,
         ignore_labels: list[str | int] | None = None,
         split_by: str | None = None,
+        allow_missing_shards: bool = False,
     ) -> None:
         self.ignore_labels = [label_name(str(label)) for label in ignore_labels or ()]
         self._given = None
@@ -116,6 +118,7 @@ class LabeledTexts(TextData):
             weights=weights,
             test_path=test_path,
             split_by=split_by,
+            allow_missing_shards=allow_missing_shards,
         )
         if self._given is not None and not 2 <= len(set(self._given)) == len(self._given):
             raise InputError(f"--data.classes={classes}: must name at least two classes, each once")
@@ -138,9 +141,7 @@ class LabeledTexts(TextData):
             found = files.find(path, option)
             if len(found) > 1:
                 found = [file for file in found if not self._is_list_of_classes(file)] or found
-            if whole:
-                return {"train": found}
-            return files.splits(path, found)
+            return self._by_names(path, found, whole)
         documents = self._judged(files.root_of(path), documents)
         whole = whole or all(split != "train" for split, _ in documents.values())
         splits: dict[str, list[Path]] = {}
@@ -155,10 +156,8 @@ class LabeledTexts(TextData):
         wanted = {folders[file]: place for file, place in documents.items() if place[1] not in self.ignore_labels}
         found = {folder: place for folder, place in wanted.items() if self._account.keeps(f"{folder}/")}
         classes = list(map(str, self._given or ()))
-        found, doubted = layouts.judged(found, classes, None, self._account, 2 * ["list them in --data.classes"])
+        found, doubted = layouts.judged(found, classes, None, self._account, "list the wanted ones in --data.classes")
         self._doubts += doubted
-        for guess in self._account.guesses:
-            warnings.warn(f"{root}: {guess}", stacklevel=1)
         return {file: found.get(folders[file], documents[file]) for file in documents}
 
     def _is_list_of_classes(self, file: Path) -> bool:
@@ -167,7 +166,7 @@ class LabeledTexts(TextData):
         try:
             next(self._records(file), None)
         except InputError:
-            warnings.warn(f"{listed([file])} has no texts with labels, and is left out", stacklevel=1)
+            warn(f"{file} has no texts with labels, and is left out")
             return True
         return False
 
@@ -210,7 +209,10 @@ class LabeledTexts(TextData):
         build_network(self.trainer, self, stage)
 
     def _agree(self, trains: bool) -> None:
-        ranks = gather(self.trainer, (list(_counts(self.train)), list(_counts(self.val)), self._given))
+        own = _counts(self.train)
+        ranks = gather(
+            self.trainer, (list(own), list(_counts(self.val)), self._given, len(self.train), not self._documents)
+        )
         if any(rank[2] != self._given for rank in ranks):
             raise InputError("--data.classes differs between the ranks")
         trained, validated = ({label for rank in ranks for label in rank[k]} for k in range(2))
@@ -218,19 +220,19 @@ class LabeledTexts(TextData):
         self.found = {*trained, *validated, *(given or ())}
         declared = self._as_declared()
         self.classes = agree(trained if trains else trained | validated, validated, given, declared)
-        if given is None:
-            for doubt in doubts_about_absent(declared, trained):
-                warnings.warn(f"{self.path}: {doubt}", stacklevel=1)
-            for doubt in doubts(self.classes):
-                warnings.warn(
-                    f"{self.path}: {doubt}; if that is intended, list the classes in --data.classes", stacklevel=1
-                )
-        if len(own := _counts(self.train)) > max(20, len(self.train) / 2):
-            message = f"{self.path}: {len(own):,} classes in {len(self.train):,} examples; is --data.columns right?"
-            warnings.warn(message, stacklevel=1)
-        elif single := [repr(name) for name, count in (own + _counts(self.val)).items() if count == 1]:
-            message = f"{self.path}: {len(single)} class(es) have only one example: {listed(single)}"
-            warnings.warn(f"{message}; is it a typo, or a row of totals?", stacklevel=1)
+        if given is None and trains and not declared:
+            examples = sum(rank[3] for rank in ranks)
+            are_cells = any(rank[4] for rank in ranks)
+            if are_cells and self.columns.names is None and len(trained) > max(20, examples / 2):
+                advice = "name the columns with --data.columns '[TEXT,LABEL]'"
+                raise InputError(f"{len(trained):,} classes in {examples:,} examples may be no labels; {advice}")
+            refuse_doubts(doubts(self.classes, are_cells))
+        for note in notes_about_absent(declared, trained) if given is None else ():
+            warn(f"{self.path}: {note}")
+        if single := [repr(name) for name, count in (own + _counts(self.val)).items() if count == 1]:
+            warn(
+                f"{self.path}: {len(single)} class(es) have only one example: {listed(single)}; is it a typo, or a row of totals?"
+            )
 
     def _as_declared(self) -> list[str]:
         """Return the classes as the files number them. Their tokens may come from the cache, so each is opened for that."""

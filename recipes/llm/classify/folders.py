@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import warnings
 from itertools import islice
 from pathlib import Path
 
@@ -11,7 +10,7 @@ from lightning_dopt.files import FileError, lines, suffix
 
 from ..._common.data_sets.layouts import Place
 from ..._common.splits import names_of_splits
-from ..._common.wording import listed
+from ..._common.wording import listed, warn
 from ..finetune.files import format_of
 from .records import LabeledColumns
 
@@ -42,9 +41,7 @@ def by_folders(root: Path, files: list[Path], encoding: str | None) -> dict[Path
             split = next((splits[name] for name in folders[file] if name in splits), "train")
             found[file] = split, names[0]
     if others := [file for file in files if file not in found]:
-        warnings.warn(
-            f"{root}: {len(others):,} file(s) without a class are left out: {listed(others, 3)}", stacklevel=1
-        )
+        warn(f"{root}: {len(others):,} file(s) without a class are left out: {listed(others, 3)}")
     return found
 
 

@@ -6,7 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import takewhile
+from functools import cached_property
+from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from lightning_dopt.files import walk
 from ..._common.account import Account
 from ..._common.errors import InputError
 from ..._common.splits import split_of, split_of_path
-from ..._common.survey import Marks, Survey
+from ..._common.survey import Marks, cells_of
 from ..._common.unread import beside, unread_lists
 from . import files, rows
 from .messages import normalized
@@ -23,6 +24,7 @@ from .records import Chat, Columns, ColumnsError, Text
 
 Placed = Iterator[tuple[str, Any]]
 _MANY_IDS = 50
+_FIRST_ROWS = 2000
 _FEW_LINES = 5
 """Two documents may have so many lines in common by chance."""
 
@@ -49,12 +51,10 @@ class Division:
     marks: Marks = field(default_factory=Marks)
     uses: dict[str, str | None] = field(default_factory=dict)
 
-    def judge(self, source: str, account: Account) -> Survey:
+    def judge(self, source: str, account: Account) -> None:
         """Read all rows for training, and find the columns of splits by their values."""
-        survey = Survey()
-        for file in self.files["train"]:
-            with suppress(ColumnsError):  # it is raised again if the file is needed
-                next(self.read(file, survey.add), None)  # no row is admitted
+        survey = account.survey(self.columns.labels)
+        self._each_row(survey.add)
         self.present = list(survey.counts)
         names = {normalized(name): name for name in (*survey.empty, *survey.counts)}
         used = [names[name] for name in self.columns.fit(names)]
@@ -62,9 +62,25 @@ class Division:
         self.marks = account.judge(source, survey, used, labels)
         uses = account.uses(self.marks.splits)
         self.uses = uses if self.marks.cells or self.marks.rest else {}
-        return survey
 
-    def unread_lists(self, paths: list[str], survey: Survey) -> list[Path]:
+    def _each_row(self, look: Callable[[dict[str, Any]], None]) -> None:
+        for file in self.files["train"]:
+            with suppress(ColumnsError):  # it is raised again if the file is needed
+                next(self.read(file, look), None)  # no row is admitted
+
+    @cached_property
+    def _sources(self) -> set[Path]:
+        return set(self.files["train"])
+
+    @cached_property
+    def _ids(self) -> set[str]:
+        """The names of the files for training, and the cells of their first rows."""
+        ids = {file.stem for file in self.files["train"]}
+        numbers = count()
+        self._each_row(lambda row: ids.update(cells_of(row).values() if next(numbers) < _FIRST_ROWS else ()))
+        return ids
+
+    def unread_lists(self, paths: list[str]) -> list[Path]:
         """Return the files in and next to the data that may list which rows or documents are held out."""
         trained = self.files["train"]
         if self.uses or any(split_of(file.stem) == "train" for file in trained):
@@ -72,12 +88,11 @@ class Division:
         roots = [root for root in map(files.root_of, paths) if root.exists()]
         tables = {file for file in trained if files.format_of(file) != "text"}
         found = {file for root in roots for file in (*beside(root), *(walk(root, []) if root.is_dir() else ()))}
-        inputs = set(self.columns.fit(survey.counts))
-        ids = {file.stem for file in trained}.union(*survey.counts.values())
+        inputs = set(self.columns.fit(self.present))
 
         def are_ids(words: set[str]) -> bool:
-            known = [word for word in words if word in ids or Path(word).stem in ids]
-            # The survey has only the first rows, and prose has plain words and numbers, too.
+            known = [word for word in words if word in self._ids or Path(word).stem in self._ids]
+            # Only the first rows are known, and prose has plain words and numbers, too.
             codes = [word for word in known if not (word.isalpha() or word.isdigit())]
             return (2 * len(known) > len(words) or len(codes) > _MANY_IDS) and inputs.isdisjoint(map(normalized, words))
 
@@ -89,19 +104,26 @@ class Division:
 
     def records(self, use: str, file: Path) -> Placed:
         """Yield the records of a file that have a use."""
-        if not self.uses or file not in self.files["train"]:
+        if not self.uses or file not in self._sources:
             return self.read(file, None)
         return self.read(file, lambda row: self.uses.get(self.marks.split_in(row) or "train", "train") == use)
 
     def training(self, doubts: Counter[str]) -> Callable[[Path], Placed]:
         """Return a reader of the records for training whose input no held-out record has. It counts the others as doubts.
 
+        A chat also goes if it begins with the question and the answer of a held-out one, unless that is a greeting: more chats
+        for training begin so than are held out at all.
         If that would leave nothing, as with one prompt for all chats, only the copies of test records go.
         """
         tested = self._hashes("test", self.files_for("test"))
-        held = {*self._hashes("val", self.files_for("val")).values(), *tested.values()}
+        others = {**self._hashes("val", self.files_for("val")), **tested}
+        held = {key for keys in others.values() for key in keys}
         sources = self.files["train"]
-        if all(_input(record) in held for file in sources for _, record in self.records("train", file)):
+        if any(len(keys) > 1 for keys in others.values()):
+            every = (_keys(record)[1:] for file in sources for _, record in self.records("train", file))
+            openings = Counter(key for keys in every for key in keys if key in held)
+            held -= {key for key, chats in openings.items() if chats > len(others)}
+        if not any(held.isdisjoint(_keys(record)) for file in sources for _, record in self.records("train", file)):
             held.clear()
         # The file that the splits were cut from also repeats the training split.
         named = {file for file in sources if split_of_path(file.parts[-2:]) == "train"}
@@ -110,7 +132,8 @@ class Division:
         def read(file: Path) -> Placed:
             for place, record in self.records("train", file):
                 whole = hash(repr(record)) if tested or trained else None
-                if whole in tested or _input(record) in held or (whole in trained and file not in named):
+                is_held = held and not held.isdisjoint(_keys(record))
+                if whole in tested or is_held or (whole in trained and file not in named):
                     doubts[f"of {file.name} are left out, since another split has their text or prompt"] += 1
                 else:
                     yield place, record
@@ -130,12 +153,12 @@ class Division:
                 advice = "move it away, or pass only the other files as --data.path"
                 raise InputError(f"{file} has every line of {held_out[0]}, which is held out; {advice}")
 
-    def _hashes(self, use: str, chosen: list[Path]) -> dict[int, int]:
-        """Return the hash of each record's input by that of the whole record."""
-        hashes: dict[int, int] = {}
+    def _hashes(self, use: str, chosen: list[Path]) -> dict[int, tuple[int, ...]]:
+        """Return the :func:`_keys` of each record by the hash of the whole record."""
+        hashes: dict[int, tuple[int, ...]] = {}
         for file in chosen:
             with suppress(ValueError):  # a file that is needed is read again
-                hashes.update((hash(repr(record)), _input(record)) for _, record in self._or_inputs(use, file))
+                hashes.update((hash(repr(record)), _keys(record)) for _, record in self._or_inputs(use, file))
         return hashes
 
     def _or_inputs(self, use: str, file: Path) -> Placed:
@@ -152,7 +175,11 @@ def _lines(file: Path, records: Placed) -> Iterator[int]:
         yield from map(hash, filter(str.strip, map(str.strip, record.text.splitlines())))
 
 
-def _input(record: Any) -> int:
-    if isinstance(record, Chat):
-        return hash(tuple(message["content"].strip() for message in record.messages if message["role"] != "assistant"))
-    return hash(getattr(record, "texts", None) or (record.text.strip(),))
+def _keys(record: Any) -> tuple[int, ...]:
+    """Return the hash of a record's input, and for a chat also that of its beginning, up to the answer to its first question."""
+    if not isinstance(record, Chat):
+        return (hash(getattr(record, "texts", None) or (record.text.strip(),)),)
+    turns = [(message["role"], message["content"].strip()) for message in record.messages]
+    first = next((k for k, (role, _) in enumerate(turns) if role == "user"), 0)
+    end = next((k + 1 for k, (role, _) in enumerate(turns) if role == "assistant" and k > first), None)
+    return hash(tuple(content for role, content in turns if role != "assistant")), hash(tuple(turns[:end]))

@@ -6,16 +6,15 @@ import glob
 import json
 import os
 import re
-import warnings
 from collections.abc import Sequence
 from pathlib import Path
 
-from lightning_dopt.files import COMPRESSED, FileError, is_hidden, read_text, suffix, walk
+from lightning_dopt.files import COMPRESSED, FileError, is_hidden, read_bytes, read_text, suffix, walk
 from lightning_dopt_command.system.files import in_order
 
 from ..._common.errors import InputError
 from ..._common.splits import names_of_splits, split_of_path
-from ..._common.wording import listed
+from ..._common.wording import listed, option, warn
 from .outputs import without_outputs
 
 FORMATS = {
@@ -123,9 +122,7 @@ def find(path: str, option: str) -> list[Path]:
         )
     others = in_order(set(found) - set(files))
     if others:
-        warnings.warn(
-            f"{path}: {len(others)} file(s) of unknown format are left out: {listed(others, 3)}", stacklevel=1
-        )
+        warn(f"{path}: {len(others)} file(s) of unknown format are left out: {listed(others, 3)}")
     return files
 
 
@@ -134,9 +131,10 @@ def _is_text(file: Path) -> bool:
     if suffix(file) in _NOT_PLAIN:
         return False
     try:
-        return not _CONTROLS.search(read_text(file, "latin-1", 4096))
+        start = read_bytes(file, 4096)
     except FileError:
         return False
+    return not _CONTROLS.search(start.decode(json.detect_encoding(start), errors="replace"))
 
 
 def _without_bookkeeping(files: list[Path]) -> list[Path]:
@@ -153,8 +151,10 @@ def _without_bookkeeping(files: list[Path]) -> list[Path]:
     return files
 
 
-def splits(path: str, files: list[Path]) -> dict[str, list[Path]]:
+def splits(path: str, files: list[Path], doubts: list[str]) -> dict[str, list[Path]]:
     """Sort the files of a folder into ``train``, ``val`` and ``test``; those without the name of a split are trained on.
+
+    A file for validation whose name may also be a title adds to the ``doubts``.
 
     Raises:
         InputError: there are several splits, and none to train on.
@@ -178,14 +178,15 @@ def splits(path: str, files: list[Path]) -> dict[str, list[Path]]:
         if is_marked or not has_titles:
             split = by_word[file]
         elif format_of(file) != "text":  # among documents, "the acid test" is a title
-            if split is None and by_word[file] == "val":
+            has_counterpart = _VAL.sub("", parts[-1]) in all_names - {parts[-1]}  # as chats_val has in chats
+            if split is None and by_word[file] == "val" and not has_counterpart:
                 guessed.append(file)
             split = by_word[file]
         found[split or "train"].append(file)
     if found["train"]:
         if guessed:
-            message = f"{path}: a word in the name makes {listed(guessed, 3)} validation data"
-            warnings.warn(f"{message}; --data.split all trains on every file", stacklevel=1)
+            advice = f"if it is, pass {option('val_path', list(map(str, found['val'])))}; if not, pass --data.split all"
+            doubts.append(f"{listed(guessed, 3)} may be for validation, by a word in the name; {advice}")
         return found
     if found["val"] and found["test"]:
         raise InputError(f"--data.path={path}: has files for validation and testing only; name the one to train on")

@@ -11,7 +11,7 @@ from typing import Any
 
 from lightning_dopt.files import lines
 
-from ..._common.errors import InputError
+from ..._common.errors import TOO_DEEP, InputError
 from ..._common.splits import split_of
 from .messages import Number, is_chat, normalized
 from .records import Columns
@@ -159,6 +159,8 @@ class _JsonWindow:
             buffered = len(self._text) - self._position
             try:
                 value, end = self._decoder.raw_decode(self._text, self._position)
+            except RecursionError as error:
+                raise InputError(f"{self._file}, line {self.line()}: {TOO_DEEP}") from error
             except json.JSONDecodeError as error:
                 open_text = error.msg.startswith("Unterminated")
                 is_near_end = len(self._text) - error.pos < _LOOK_AHEAD

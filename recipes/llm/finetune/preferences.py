@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from ..._common.wording import option
 from .messages import normalized
 
 _RATINGS = ("label", "kto_tag", "desirable", "is_desirable", "preferred", "accepted", "chosen", "is_chosen", "rating")
@@ -40,8 +41,8 @@ def has_pairs(names: Iterable[str]) -> bool:
 def advice_for_pairs(names: Iterable[str], prompt: str | None) -> str:
     """Say what to do with chosen and rejected answers in these columns."""
     chosen = next((name for name in map(normalized, names) if "chosen" in name and "score" not in name), "chosen")
-    columns = ",".join(filter(None, (prompt, chosen)))
-    return f"{_TRL.format('DPOTrainer')}, or train on the chosen answers with --data.columns '[{columns}]'"
+    columns = option("columns", list(filter(None, (prompt, chosen))))
+    return f"{_TRL.format('DPOTrainer')}, or train on the chosen answers with {columns}"
 
 
 def left_out(column: str) -> str:
@@ -49,12 +50,11 @@ def left_out(column: str) -> str:
     return f"are left out, since {column!r} marks their answers as undesirable; {_TRL.format('KTOTrainer')}"
 
 
-def maybe_bad(column: str) -> str:
-    """Describe the rows of a :func:`zero_column`."""
-    return (
-        f"are trained on, although {column!r} is 0 or -1; if these are preferences and that marks an undesirable answer, "
-        "write false instead"
-    )
+def maybe_bad(column: str, chosen: Sequence[str]) -> str:
+    """Describe the rows of a :func:`zero_column`, which are read from the chosen columns."""
+    advice = f"if that marks an undesirable answer, write false instead; if not, pass {option('columns', chosen)}"
+    return f"{MAYBE_BAD} {column!r}; {advice}"
 
 
+MAYBE_BAD = "have 0 or -1 as their"
 UNUSED_PAIRS = f"have a rejected answer, which is not used; {_TRL.format('DPOTrainer')}"

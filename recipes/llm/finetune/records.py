@@ -181,24 +181,25 @@ class Columns:
             raise ColumnsError(self.lacking(row))
         cells = _Cells(row)
         # A table with several kinds of rows has all columns in each row.
-        record = self._record(cells, self.fit(cells.left) or self.fit(row))
+        chosen = self.fit(cells.left) or self.fit(row)
+        record = self._record(cells, chosen)
         is_answered = isinstance(record, Chat) and any(each["role"] == "assistant" for each in record.messages[-1:])
         if self.names is None and preferences.has_pairs(cells.left):
             if not is_answered:
                 raise ColumnsError(self.lacking(row))
             self.doubts[preferences.UNUSED_PAIRS] += 1
-        is_rejected = is_answered and self._is_rejected(cells)
+        is_rejected = is_answered and self._is_rejected(cells, chosen)
         self.used.update(cells.taken)
         return None if is_rejected else record
 
-    def _is_rejected(self, cells: _Cells) -> bool:
+    def _is_rejected(self, cells: _Cells, chosen: list[str]) -> bool:
         """Take the rating of a row's answer, if it has one."""
         column = preferences.rating_column(cells.left)
         if column is not None and preferences.is_bad(cells.take(column)):
             self.doubts[preferences.left_out(column)] += 1
             return True
-        if column := preferences.zero_column(cells.left):
-            self.doubts[preferences.maybe_bad(column)] += 1
+        if self.names is None and (column := preferences.zero_column(cells.left)):
+            self.doubts[preferences.maybe_bad(column, chosen)] += 1
         return False
 
     def _record(self, cells: _Cells, chosen: list[str]) -> Record:

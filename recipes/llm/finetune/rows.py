@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import re
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import count, islice, takewhile
@@ -16,10 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from lightning_dopt.files import EncodingError, lines, read_table, read_text, suffix
-from lightning_dopt.files.tables import Table, read_without_header
+from lightning_dopt.files.tables import Table, read_without_header, split
 
 from ..._common.data_sets.formats import batches_of_rows
-from ..._common.errors import InputError
+from ..._common.errors import TOO_DEEP, InputError
+from ..._common.wording import warn
 from . import files, json_rows
 from .json_rows import Rows
 from .messages import is_chat, normalized
@@ -84,6 +84,8 @@ def _records(file: Path, columns: Columns, encoding: str | None, admits: Admits)
             raise ColumnsError(f"{file}, {place}: {error}") from error
         except ValueError as error:
             raise InputError(f"{file}, {place}: {error}") from error
+        except RecursionError as error:
+            raise InputError(f"{file}, {place}: {TOO_DEEP}") from error
         if isinstance(record, Text) and len(record.text) > _LINE:
             text = record.text
             parts = (text[start : start + _LINE] for start in range(0, len(text), _LINE))
@@ -117,7 +119,7 @@ def _format_of_text(file: Path, columns: Columns, encoding: str | None) -> str:
         return "text"
     try:
         row = json.loads(head[0])
-    except json.JSONDecodeError:
+    except (json.JSONDecodeError, RecursionError):
         row = None
     if is_chat(row) or (isinstance(row, dict) and columns.fit(row)):
         return "json"
@@ -131,15 +133,19 @@ def _format_of_text(file: Path, columns: Columns, encoding: str | None) -> str:
         in_columns = len(table.header) > 1 and (table.line == 1 or table.delimiter == "\t")
         if columns.names is not None or len(chosen) == 2 or in_columns:
             return "table"
-    tabs = {line.strip().count("\t") for line in head}
-    looks_like_table = len(head) > 1 and len(tabs) == 1 and tabs != {0}
-    if looks_like_table and columns.names is not None:
-        return "table"  # which is refused with its columns
-    if looks_like_table:
-        warnings.warn(f"{file} is read as one document; if it is a table, set --data.columns", stacklevel=1)
-    elif columns.names is not None:
-        warnings.warn(f"{file} is read as one document: it has no header with --data.columns", stacklevel=1)
+    if columns.names is not None:
+        if _is_regular({len(split(line, table.delimiter)) - 1 for line in head}, len(head)):
+            return "table"  # which is refused with its columns
+        warn(f"{file} is read as one document: it has no header with --data.columns")
+    elif _is_regular({line.strip().count("\t") for line in head}, len(head)):
+        raise InputError(
+            f"{file}: looks like a table; set --data.columns, or let its name end in .md if it is one document"
+        )
     return "text"
+
+
+def _is_regular(delimiters: set[int], lines: int) -> bool:
+    return lines > 1 and len(delimiters) == 1 and delimiters != {0}
 
 
 def _pieces(parts: Iterable[str], trims: bool) -> Iterator[Text]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import warnings
 from collections.abc import Collection
 from pathlib import Path
 
@@ -18,6 +17,7 @@ from ..._common.data_sets.choice import Selection, Wanted, named, naming, rows_i
 from ..._common.data_sets.names import COUNTED, splits_by_names
 from ..._common.data_sets.repository import Repository
 from ..._common.errors import InputError
+from ..._common.wording import warn
 from . import files
 
 _PUSHED = re.compile(r"data/\w+-\d{5}-of-\d{5}[^/]*\.parquet")
@@ -57,34 +57,26 @@ class OnHub:
             return self._converted.select(wanted, uses)
 
 
-def local(path: str, found: list[Path], wanted: Wanted) -> Selection | None:
-    """Choose among the files of a path. Return ``None`` if no option, card or count in their names says how."""
+def local(path: str, found: list[Path], wanted: Wanted) -> Selection:
+    """Choose among the files of a path. There are no sources if no option, card or count in their names says how."""
     root = files.root_of(path)
     if root.is_file():
         root = root.parent
     names = [file.relative_to(root).as_posix() for file in in_order(found)]
-    try:
-        with naming(path):
-            about = card.of_local(root, names, wanted.config, is_whole=Path(path).expanduser().is_dir())
-            splits = about.splits
-            if not splits and all(map(COUNTED.search, names)):
-                splits = splits_by_names(names)
-            if any(wanted) or named(splits, "train"):
-                return select(root, about, wanted, is_on_hub=False)
-        for doubt in about.doubts:
-            warnings.warn(doubt, stacklevel=1)
-    except InputError as error:
-        if any(wanted):
-            raise
-        # A stored run may have trained on them all, which is not known before its checkpoint is.
-        warnings.warn(f"{error}; without that, all are joined", stacklevel=1)
-    return None
+    with naming(path):
+        about = card.of_local(root, names, wanted.config, is_whole=Path(path).expanduser().is_dir())
+        splits = about.splits
+        if not splits and all(map(COUNTED.search, names)):
+            splits = splits_by_names(names)
+        if any(wanted) or named(splits, "train"):
+            return select(root, about, wanted, is_on_hub=False)
+    return Selection([], doubts=about.doubts)
 
 
 def files_of(found: Selection) -> dict[str, list[Path]]:
-    """Return the files for ``train``, ``val`` and ``test``, and warn of doubts."""
-    for doubt in found.doubts:
-        warnings.warn(doubt, stacklevel=1)
+    """Return the files for ``train``, ``val`` and ``test``, and say what is left out."""
+    for note in found.notes:
+        warn(note)
     counted = [(source, _count_rows(source.file)) for source in found.sources if source.cut]
     slices = zip(counted, rows_in_slices(counted), strict=True)
     splits: dict[str, list[Path]] = {"train": [], "val": [], "test": []}

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from ..._common.data_sets import hub, names
-from ..._common.data_sets.choice import Wanted, named
+from ..._common.data_sets.choice import Selection, Wanted, named
 from ..._common.errors import InputError
 from . import files, shards
 
@@ -28,6 +27,10 @@ class SourceFiles:
     """For ``train`` and ``val``, the name of the split if it is from the hub."""
     inner: dict[str, str] = field(default_factory=dict)
     """See :attr:`Selection.inner`."""
+    doubts: list[str] = field(default_factory=list)
+    """See :attr:`Selection.doubts`."""
+    missing: dict[str, list[str]] = field(default_factory=dict)
+    """See :attr:`Selection.missing`."""
 
 
 def choose(paths: list[str], val_path: files.Paths | None, wanted: Wanted, find: Find) -> SourceFiles:
@@ -54,14 +57,21 @@ def _local(paths: list[str], option: str, wanted: Wanted, find: Find) -> SourceF
     if any(wanted) and not takes_all and len(paths) > 1:
         raise InputError("--data.config, --data.split and --data.val_split choose within one --data.path, not a list")
     found = _find_all(find, paths, option, whole=any(wanted))
-    keeps_files = takes_all or len(paths) > 1
-    if not keeps_files and (selection := shards.local(paths[0], found.train + found.val + found.left_out, wanted)):
+    selection = Selection([])
+    if not takes_all and len(paths) == 1:
+        selection = shards.local(paths[0], found.train + found.val + found.left_out, wanted)
+    if selection.sources:
         splits = shards.files_of(selection)
-        return SourceFiles(splits["train"], splits["val"], splits["test"], inner=selection.inner)
-    counted = [file.as_posix() for file in found.train + found.val if names.COUNTED.search(file.name)]
-    for doubt in names.doubts_about_count(counted):
-        warnings.warn(doubt, stacklevel=1)
+        found = SourceFiles(splits["train"], splits["val"], splits["test"], inner=selection.inner)
+    found.doubts = selection.doubts
+    if not all(files.root_of(path).is_file() for path in paths):  # otherwise the user has named each shard
+        uses = {"train": found.train, "val": found.val, "test": found.left_out}
+        found.missing = selection.missing or {use: _missing(own) for use, own in uses.items()}
     return found
+
+
+def _missing(shards: list[Path]) -> list[str]:
+    return names.missing_shards(Path(), [file.as_posix() for file in shards if names.COUNTED.search(file.name)])
 
 
 def for_testing(paths: list[str], config: str | None, find: Find, is_named: bool) -> SourceFiles:
@@ -90,7 +100,7 @@ def _download(name: str, wanted: Wanted, with_validation: bool) -> SourceFiles:
     splits = shards.files_of(selection)
     if wanted.config is not None:
         name = f"{name} ({wanted.config})"
-    found = SourceFiles(splits["train"], splits["val"], inner=selection.inner)
+    found = SourceFiles(splits["train"], splits["val"], inner=selection.inner, doubts=selection.doubts)
     found.on_hub["train"] = f"{name}, split {selection.chosen['train']}"
     if found.val:
         found.on_hub["val"] = f"split {wanted.val_split or selection.chosen['val']}"
@@ -110,10 +120,12 @@ def _find_all(find: Find, paths: list[str], option: str, whole: bool) -> SourceF
 
 def _with_validation(found: SourceFiles, val_path: files.Paths, find: Find) -> SourceFiles:
     """Validate on the files of ``val_path`` only, and do not train on them."""
-    val = _find_all(find, files.as_list(val_path), "--data.val_path", whole=True).train
+    given = _local(files.as_list(val_path), "--data.val_path", Wanted(split="all"), find)
+    val = given.train
     resolved = {file.resolve() for file in val}
     train = [file for file in found.train if file.resolve() not in resolved]
     left_out = [file for file in found.left_out + found.val if file.resolve() not in resolved]
     if not train:
         raise InputError(f"--data.val_path={val_path}: has all files of --data.path, and leaves none to train on")
-    return SourceFiles(train, val, left_out, found.on_hub, found.inner)
+    missing = found.missing | {"val": given.missing.get("train", [])}
+    return replace(found, train=train, val=val, left_out=left_out, missing=missing)
