@@ -6,6 +6,7 @@ import re
 import unicodedata
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
+from functools import lru_cache
 from typing import Any
 
 from lightning_dopt.errors import RefusalError
@@ -22,6 +23,7 @@ _PASTED = 30
 _OWN_MODULE = "for that task, train your own LightningModule with any strategy"
 
 
+@lru_cache(maxsize=4096)
 def label_name(text: str) -> str:
     """Return one spelling for the labels that mean one class."""
     name = unicodedata.normalize("NFC", " ".join(text.split()))
@@ -31,6 +33,7 @@ def label_name(text: str) -> str:
     return name.lower() if name.lower() in ("true", "false") else name
 
 
+@lru_cache(maxsize=4096)
 def as_number(name: str) -> str:
     """Return a number in plain digits without an exponent."""
     number = unicodedata.normalize("NFKC", name)

@@ -54,10 +54,10 @@ class Survey:
     def __init__(self, rows: Iterable[Mapping[str, Any]] = (), words: Iterable[str] = ()) -> None:
         self.rows = 0
         self.counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
-        self._words = list(map(_letters, words))
+        self._words = re.compile("|".join(re.escape(_letters(word)) for word in words) or "$^")
         self._seen: set[str] = set()
         self._dropped: set[str] = set()
-        self._undecided: Counter[str] = Counter()
+        self._filled: defaultdict[str, int] = defaultdict(int)
         # Each row has a hash, so equal sums mean equal rows.
         self._sums: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._total = 0
@@ -72,7 +72,8 @@ class Survey:
     def add(self, row: Mapping[str, Any]) -> None:
         """Count the values of a further row."""
         followed = {name: row[name] for name in filterfalse(self._dropped.__contains__, row)}
-        self._seen.update(name for name, value in followed.items() if not isinstance(value, dict))
+        if not self._seen.issuperset(followed):
+            self._seen.update(name for name, value in followed.items() if not isinstance(value, dict))
         cells = cells_of(followed)
         if not cells and not any(cells_of({name: value}) for name, value in row.items()):
             return
@@ -84,15 +85,15 @@ class Survey:
             value = cell if len(counts) < _MOST else OTHER
             counts[value] += 1
             self._sums[column][value] += code
-            self._undecided[column] += 1
-            if self._undecided[column] == _FEW and self._is_irrelevant(column):
+            self._filled[column] += 1
+            if self._filled[column] == _FEW and self._is_irrelevant(column):
                 self._dropped.add(column)
 
     def _is_irrelevant(self, column: str) -> bool:
         """Check that a column has only numbers, lists or unique texts, and that nothing in it suggests splits or labels."""
         counts = self.counts[column]
         is_named = _SPLIT.fullmatch(column) or _MAY_BE_SET.fullmatch(column) or _split_of_flag(column)
-        if is_named or any(word in _letters(column) for word in self._words):
+        if is_named or self._words.search(_letters(column)):
             return False
         names = list(filter(_NAME.search, counts))
         return (not names or len(counts) == _FEW) and not any(map(split_of, names))

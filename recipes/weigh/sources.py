@@ -80,7 +80,7 @@ def read_texts(path: str, per_file: bool, model: str, context: int, **options: A
     maker = CausalMaker(tokenization, context)
 
     def examples(record: Any, place: str) -> list[Any]:
-        made = maker._tokenized(record, place)
+        (made,) = maker._tokenized([(place, record)])
         if isinstance(made, list):
             return [shifted(torch.tensor(chat.ids).long(), torch.tensor(list(chat.marks))) for chat in made]
         ids = torch.tensor(made).long()

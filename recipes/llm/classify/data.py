@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
@@ -304,28 +305,40 @@ class _LabeledMaker(Maker):
         self._no_labels = no_labels
         self._labels: dict[str, int] = {}
 
-    def _tokenized(self, record: Labeled, place: str) -> Any:
+    def _tokenized(self, records: list[tuple[str, Labeled]]) -> list[tuple[bytes, bytes, str]]:
+        """Return the tokens, the segments and the label of each usable record. Bytes pass between processes fastest."""
+        usable = [(place, record) for place, record in records if self._is_usable(record, place)]
+        most = _LONGEST_TOKEN * self.context
+        part = slice(most) if self.tokenizer.truncation_side == "right" else slice(-most, None)
+        inputs = [[text[part] for text in record.texts] for _, record in usable]
+        has_segments = "token_type_ids" in self.tokenizer.model_input_names
+        made = []
+        for (place, record), texts, encoded in zip(
+            usable, inputs, self.encoder.each(inputs, special=True), strict=True
+        ):
+            ids, segments = encoded.ids, encoded.type_ids if has_segments else ()
+            if len(ids) > self.context:
+                self._note(f"are cut after {self.context} tokens (--data.context)", place, "row")
+                cut = self.tokenizer(*texts, truncation=True, max_length=self.context)
+                ids, segments = cut["input_ids"], cut.get("token_type_ids", ())
+            if not 0 < len(ids) <= self.context:
+                raise InputError(f"{place}: has {len(ids)} tokens; raise --data.context, or fix its text")
+            made.append((self._embedded(ids, place).tobytes(), bytes(segments or len(ids)), record.label))
+        return made
+
+    def _is_usable(self, record: Labeled, place: str) -> bool:
         if record.label in self._no_labels:
             self._note(f"with the label {record.label} are left out, unless --data.classes lists it", place, "row")
-            return None
-        if not (record.label and all(record.texts)):
+        elif not (record.label and all(record.texts)):
             self._note(f"without {'a text' if record.label else 'a label'} are left out", place, "row")
-            return None
-        most = _LONGEST_TOKEN * self.context
-        texts = [text[:most] if self.tokenizer.truncation_side == "right" else text[-most:] for text in record.texts]
-        encoded = self.tokenizer(*texts, verbose=False)
-        if len(encoded["input_ids"]) > self.context:
-            self._note(f"are cut after {self.context} tokens (--data.context)", place, "row")
-            encoded = self.tokenizer(*texts, truncation=True, max_length=self.context)
-        if not 0 < len(encoded["input_ids"]) <= self.context:
-            raise InputError(f"{place}: has {len(encoded['input_ids'])} tokens; raise --data.context, or fix its text")
-        ids = self._embedded(list(encoded["input_ids"]), place)
-        return ids, bytes(encoded.get("token_type_ids") or len(ids)), record.label
+        else:
+            return True
+        return False
 
     def _examples(self, made: Iterator[Any], folder: Path) -> Iterator[Example]:
-        for ids, segments, label in filter(None, made):
+        for ids, segments, label in made:
             number = self._labels.setdefault(label, len(self._labels))
-            yield Example(ids, segments, number, hashlib.sha256(ids.tobytes()).digest()[:8])
+            yield Example(np.frombuffer(ids, "<i4"), segments, number, hashlib.sha256(ids).digest()[:8])
 
     def _about(self) -> dict[str, Any]:
         return super()._about() | {"labels": list(self._labels)}

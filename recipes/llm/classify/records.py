@@ -7,13 +7,14 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 from lightning_dopt.errors import RefusalError
 
 from ..._common.errors import InputError
 from ..._common.labels import as_number, label_name, single_label
-from ..finetune.messages import as_text, is_empty, normalized
+from ..finetune.messages import as_text, is_empty, normalized, spellings
 from ..finetune.records import Columns, ColumnsError
 
 _PAIRS = (
@@ -57,6 +58,15 @@ LABELS = (
     "is_duplicate",
     "quality",
 )
+_FRACTION = re.compile(r"-?0[.,]\d+")
+
+
+@lru_cache(maxsize=16)
+def _usual(names: tuple[str, ...]) -> tuple[str, ...]:
+    present = set(spellings(names))
+    texts = next((each for each in (*_PAIRS, *zip(_TEXTS)) if present.issuperset(each)), None)
+    label = next((name for name in LABELS if name in present), None)
+    return (*texts, label) if texts and label else ()
 
 
 @dataclass(frozen=True)
@@ -93,12 +103,9 @@ class LabeledColumns(Columns):
 
     def fit(self, names: Iterable[str]) -> list[str]:
         """Return the columns of the texts and then that of the label, or none."""
-        present = {normalized(name) for name in names}
         if self.names is not None:
-            return self.names if present.issuperset(self.names) else []
-        texts = next((each for each in (*_PAIRS, *zip(_TEXTS)) if present.issuperset(each)), None)
-        label = next((name for name in LABELS if name in present), None)
-        return [*texts, label] if texts and label else []
+            return super().fit(names)
+        return list(_usual(tuple(names)))
 
     def wanted(self, names: Sequence[str]) -> list[str]:
         """See :class:`Columns`."""
@@ -149,12 +156,11 @@ class LabeledColumns(Columns):
             raise RefusalError(f"a row must be an object with a 'text' and a 'label', not {str(row)[:60]!r}")
         if not (chosen := self.fit(row)):
             raise ColumnsError(self.lacking(row))
-        cells = {normalized(name): value for name, value in row.items()}
-        self.used.update(chosen)
-        *texts, label = chosen
-        return Labeled(
-            tuple(as_text(cells[name], repr(name)).strip() for name in texts), self._label(cells[label], label)
-        )
+        spelled = spellings(tuple(row))
+        for name in chosen:
+            self.used[name] += 1
+        texts = [as_text(row[spelled[name]], repr(name)).strip() for name in chosen[:-1]]
+        return Labeled(tuple(texts), self._label(row[spelled[chosen[-1]]], chosen[-1]))
 
     def _label(self, value: Any, column: str) -> str:
         value = single_label(value, column)
@@ -162,6 +168,6 @@ class LabeledColumns(Columns):
             names = self._classes[column]
             return names[value] if 0 <= value < len(names) else ""  # -1 means that it has none
         name = label_name(as_text(value, repr(column)))
-        if re.fullmatch(r"-?0[.,]\d+", as_number(name)):
+        if _FRACTION.fullmatch(as_number(name)):
             raise RefusalError(f"{column!r} has the fraction {name}; it must be the name or the number of a class")
         return name

@@ -5,11 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import compress
 from typing import Any
 
 from lightning_dopt.errors import RefusalError
 
 from . import written
+from .encoding import Encoder
 from .messages import Message
 from .records import Chat
 from .template import GUARD, STAND_IN, Span, Template, plain_template
@@ -53,6 +55,8 @@ class ChatTokens:
     def __init__(self, tokenizer: Any, needed: int | None = None) -> None:
         self.needed = needed
         self.tokenizer = tokenizer
+        self._encoder = Encoder(tokenizer)
+        self._bos, self._bos_id = tokenizer.bos_token or "", tokenizer.bos_token_id
         sources = tokenizer.chat_template or plain_template(tokenizer)
         if not isinstance(sources, dict):
             sources = {"default": sources}
@@ -98,9 +102,7 @@ class ChatTokens:
 
     def _bare(self, message: Message) -> Message:
         """Remove the start and end tokens that a content was formatted with: the template adds them."""
-        content: str = message["content"]
-        if self.tokenizer.bos_token:
-            content = content.removeprefix(self.tokenizer.bos_token)
+        content: str = message["content"].removeprefix(self._bos)
         if message["role"] != "assistant":
             return {**message, "content": content}
         while self._is_ended(content):
@@ -206,8 +208,10 @@ class ChatTokens:
             only_appends = before and after.startswith(before) and text.startswith(after)
             if only_appends:
                 # Without a generation prompt, the header of the role would count as a part of the answer.
-                has_prompt = before != _try_write(template, messages[:index], tools)
-                if has_prompt and self._is_ended(after[len(before) :]):
+                situation = messages[index - 1]["role"], bool(tools)
+                if situation not in template.has_prompt:
+                    template.has_prompt[situation] = before != _try_write(template, messages[:index], tools)
+                if template.has_prompt[situation] and self._is_ended(after[len(before) :]):
                     return Span(len(before), len(after.rstrip()))
         # The template writes a message differently once others follow: see what changes with another content.
         other = [*messages[:index], {"role": "assistant", "content": STAND_IN}, *messages[index + 1 :]]
@@ -224,8 +228,7 @@ class ChatTokens:
         """Tokenize a draft, and check that the tokens of its answers spell the messages."""
         text = self._beginning(draft.text)
         ids, trained = self._encode_with_spans(text, list(draft.answers.values()))
-        answers = [token for token, is_trained in zip(ids, trained, strict=True) if is_trained]
-        decoded = self.tokenizer.decode(answers, clean_up_tokenization_spaces=False)
+        decoded = self.tokenizer.decode(list(compress(ids, trained)), clean_up_tokenization_spaces=False)
         for k, (start, end) in draft.answers.items():
             parts = [spellings for _, spellings in written.parts(messages[k])]
             if end > len(text):
@@ -236,18 +239,18 @@ class ChatTokens:
         if len(text) < len(draft.text):
             # The last token stands for the rest, which ends with an answer. The caller then reports the chat as cut.
             trained[-1] = True
-        if ids[:2] == [self.tokenizer.bos_token_id] * 2:
+        if ids[:2] == [self._bos_id] * 2:
             return ids[1:], trained[1:]
         return ids, trained
 
     def _encode_with_spans(self, text: str, spans: list[Span]) -> Tokens:
         """Return the tokens of a text, and for each whether it overlaps one of the spans."""
         if self.tokenizer.is_fast:  # only fast tokenizers know where their tokens are
-            encoded = self.tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
-            ids = list(encoded["input_ids"])
+            (encoded,) = self._encoder.each([(text,)], special=False, offsets=True)
+            ids, places = encoded.ids, encoded.offsets
             # Some tokenizers give a token of spaces no width.
-            places = [(min(start, end - 1), end) for start, end in encoded["offset_mapping"]]
-            trained = [any(start < last and end > first for first, last in spans) for start, end in places]
+            marks = ([end > first and (start < last or end <= last) for start, end in places] for first, last in spans)
+            trained = list(map(any, zip(*marks, strict=True)))
         else:
             ids = self._encode(text)
             counted = [[_common_length(self._encode(text[:end]), ids) for end in span] for span in spans]
@@ -265,7 +268,7 @@ class ChatTokens:
         return text[:size]
 
     def _encode(self, text: str) -> list[int]:
-        return list(self.tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"])
+        return self._encoder.each([(text,)], special=False)[0].ids
 
 
 def is_answer(message: Message) -> bool:

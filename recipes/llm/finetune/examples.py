@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import struct
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
@@ -17,6 +18,7 @@ from lightning_dopt.files import first_line
 from ..._common.errors import InputError
 from . import parallel, stored
 from .chats import ChatTokens, LostError, Tokens, UnspellableError, is_answer
+from .encoding import Encoder
 from .parallel import Placed
 from .pretrained import Tokenization
 from .records import Chat, Text
@@ -37,6 +39,7 @@ class Maker:
         self.model = model
         self.tokenizer = model.tokenizer
         self.context = context
+        self.encoder = Encoder(model.tokenizer)
         self._noted: list[tuple[str, str, str]] = []
         self._counts: Counter[tuple[str, str]] = Counter()
         self._first_places: dict[tuple[str, str], str] = {}
@@ -78,10 +81,10 @@ class Maker:
     def _tokenize_batch(self, records: list[Placed]) -> tuple[list[Any], list[tuple[str, str, str]]]:
         """Return the tokenized records and the notes about them. A worker runs this, and can report only through the result."""
         self._noted = []
-        return [self._tokenized(record, place) for place, record in records], self._noted
+        return self._tokenized(records), self._noted
 
-    def _tokenized(self, record: Any, place: str) -> Any:
-        """Tokenize one record, in any process."""
+    def _tokenized(self, records: list[Placed]) -> list[Any]:
+        """Tokenize some records, in any process."""
         raise NotImplementedError
 
     def _examples(self, made: Iterator[Any], folder: Path) -> Iterator[Example]:
@@ -103,15 +106,14 @@ class Maker:
     def _embedded(self, ids: list[int], place: str) -> np.ndarray:
         """Return tokens as an array, and refuse those that the model has no embedding for."""
         size = self.model.vocab_size
-        array = np.array(ids, "<i4")
-        if size is not None and ids and array.max() >= size:
+        if size is not None and ids and max(ids) >= size:
             token = self.tokenizer.convert_ids_to_tokens(max(ids))
             raise InputError(
                 f"{place}: the tokenizer gives {token!r} the number {max(ids)}, but {self.model.name} has {size} embeddings: "
                 "save the model after resize_token_embeddings(len(tokenizer)), or for llm/pretrain raise vocab_size in "
                 "--model.config"
             )
-        return array
+        return np.array(ids, "<i4")
 
 
 class CausalMaker(Maker):
@@ -128,14 +130,13 @@ class CausalMaker(Maker):
         self.private = private
         self.chat_tokens = ChatTokens(model.tokenizer, context + 1)
         self._chats = 0
-        self._fast_encode: Any = None
-        self._has_tried_fast_encode = False
 
     @override
-    def _tokenized(self, record: Text | Chat, place: str) -> np.ndarray | list[Example]:
-        if isinstance(record, Chat):
-            return list(self._chat(record, place))
-        return self._text(record, place)
+    def _tokenized(self, records: list[Placed]) -> list[np.ndarray | list[Example]]:
+        return [
+            list(self._chat(each, place)) if isinstance(each, Chat) else self._text(each, place)
+            for place, each in records
+        ]
 
     @override
     def _examples(self, made: Iterator[np.ndarray | list[Example]], folder: Path) -> Iterator[Example]:
@@ -199,17 +200,7 @@ class CausalMaker(Maker):
 
     def _encode(self, text: str, special: bool) -> list[int]:
         """Tokenize a text, with or without the special tokens around it."""
-        if self._fast_encode is not None:
-            return list(self._fast_encode([text], add_special_tokens=special)[0].ids)
-        ids = list(self.tokenizer(text, add_special_tokens=special, verbose=False)["input_ids"])
-        if not self._has_tried_fast_encode:
-            # The backend can skip the offsets, which cost much of the time. It is used if it agrees on the first text.
-            backend = getattr(self.tokenizer, "backend_tokenizer", None)
-            encode = getattr(backend, "encode_batch_fast", None)
-            if encode and encode([text], add_special_tokens=special)[0].ids == ids:
-                self._fast_encode = encode
-            self._has_tried_fast_encode = True
-        return ids
+        return self.encoder.each([(text,)], special)[0].ids
 
     def _chat(self, chat: Chat, place: str) -> Iterator[Example]:
         if not any(map(is_answer, chat.messages)):
@@ -278,10 +269,10 @@ def _block(ids: np.ndarray) -> Example:
 
 
 def _up_to_last_answer(ids: list[int], trained: list[bool]) -> Tokens:
-    end = max(k for k, flag in enumerate(trained) if flag) + 1
+    end = len(trained) - trained[::-1].index(True)
     return ids[:end], trained[:end]
 
 
 def _hash_of(examples: list[Tokens]) -> bytes:
-    content = b"".join(np.array(ids, "<i4").tobytes() + bytes(trained) for ids, trained in examples)
+    content = b"".join(struct.pack(f"<{len(ids)}i", *ids) + bytes(trained) for ids, trained in examples)
     return hashlib.sha256(content).digest()[:8]

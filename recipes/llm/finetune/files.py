@@ -178,7 +178,7 @@ def splits(path: str, files: list[Path], doubts: list[str]) -> dict[str, list[Pa
         if is_marked or not has_titles:
             split = by_word[file]
         elif format_of(file) != "text":  # among documents, "the acid test" is a title
-            has_counterpart = _VAL.sub("", parts[-1]) in all_names - {parts[-1]}  # as chats_val has in chats
+            has_counterpart = _VAL.search(parts[-1]) and _VAL.sub("", parts[-1]) in all_names  # as chats_val and chats
             if split is None and by_word[file] == "val" and not has_counterpart:
                 guessed.append(file)
             split = by_word[file]

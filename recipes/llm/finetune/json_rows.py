@@ -21,6 +21,8 @@ Rows = Iterator[tuple[str, Any]]
 
 _WINDOW = 1 << 20
 """Characters that are read at once. A longer list is read entry by entry."""
+_AHEAD = 1 << 14
+"""Characters of short lines that are read at once."""
 _SPACE = re.compile(r"\s*")
 _TABLES = ("data", "rows", "records", "examples", "items")
 _LONG = object()
@@ -39,7 +41,9 @@ def rows(file: Path, columns: Columns, encoding: str | None) -> Rows:
         line = text.line()
         limit = _WINDOW if first in "[{" else None
         value = text.value(at_most=limit)
-        if value is not _LONG:
+        if isinstance(value, dict) and list not in map(type, value.values()):
+            yield f"line {line}", value
+        elif value is not _LONG:
             yield from _rows_in(value, line, columns)
         elif first == "[":
             yield from _long_list(text, line)
@@ -75,7 +79,7 @@ def _entries(line: int) -> Iterator[str]:
 
 
 def _long_list(text: _JsonWindow, line: int) -> Rows:
-    entries = (text.value() for _ in text.members("]"))
+    entries = (text.next_value() for _ in text.members("]"))
     for place, entry in zip(_entries(line), entries, strict=False):
         if is_chat([entry]):
             # The list is one long chat, so the remaining entries are its other messages.
@@ -96,7 +100,7 @@ def _long_object(text: _JsonWindow, line: int, columns: Columns) -> Rows:
             has_rows = True
             yield from _long_list(text, line)
         else:
-            value[key] = text.value()
+            value[key] = text.next_value()
     if not has_rows:
         yield from _rows_in(value, line, columns)
 
@@ -149,12 +153,16 @@ class _JsonWindow:
         """Skip spaces, and return the next character; nothing at the end."""
         while True:
             self._position = _SPACE.match(self._text, self._position).end()  # type: ignore[union-attr]
-            if self._position < len(self._text) or not self._read(0):
+            if self._position < len(self._text) or not self._read(_AHEAD):
                 return self._text[self._position : self._position + 1]
 
-    def value(self, at_most: int | None = None) -> Any:
-        """Parse the next value; :data:`_LONG`, without moving, if it has more characters than ``at_most``."""
+    def next_value(self) -> Any:
+        """Skip spaces, and parse a value."""
         self.peek()
+        return self.value()
+
+    def value(self, at_most: int | None = None) -> Any:
+        """Parse the value at this position; :data:`_LONG`, without moving, if it has more characters than ``at_most``."""
         while True:
             buffered = len(self._text) - self._position
             try:
@@ -173,7 +181,7 @@ class _JsonWindow:
                         continue
                 self._position = error.pos
                 raise self.error(error.msg.removesuffix(" at"), open_text) from error
-            may_continue = isinstance(value, int | float) and len(self._text) - end < 3  # as 1e+ does
+            may_continue = isinstance(value, (int, float)) and len(self._text) - end < 3  # as 1e+ does
             if not (may_continue and self._read(0)):
                 self._position = end
                 return value

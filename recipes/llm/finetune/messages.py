@@ -6,6 +6,7 @@ import json
 import math
 import re
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
 from lightning_dopt.errors import RefusalError
@@ -46,11 +47,17 @@ def normalized(name: str) -> str:
     return name.strip().lower()
 
 
+@lru_cache(maxsize=16)
+def spellings(names: tuple[str, ...]) -> dict[str, str]:
+    """Return the names of a row's columns by their :func:`normalized` forms. Most rows of a file have the same."""
+    return {normalized(name): name for name in names}
+
+
 def is_empty(value: Any) -> bool:
     """Check for an empty cell; pandas writes it as NaN."""
-    if isinstance(value, float):
-        return math.isnan(value)
-    return value is None or value == [] or (isinstance(value, str) and not value.strip())
+    if isinstance(value, str):
+        return not value or value.isspace()
+    return value is None or value == [] or (isinstance(value, float) and math.isnan(value))
 
 
 def is_chat(value: Any) -> bool:
@@ -83,7 +90,7 @@ def as_text(value: Any, what: str) -> str:
         raise RefusalError(f"{what} must be a text, not {str(value)[:60]!r}")
     if isinstance(value, bool):
         return json.dumps(value)
-    text = getattr(value, "spelling", str(value))
+    text = value.spelling if isinstance(value, Number) else str(value)
     try:
         text.encode()
     except UnicodeEncodeError as error:
@@ -141,6 +148,9 @@ def _object(value: Any) -> Any:
 
 
 def _message(given: Any, what: str) -> Message:
+    is_plain = isinstance(given, dict) and len(given) == 2 and given.get("role") in ("system", "user", "assistant")
+    if is_plain and isinstance(given.get("content"), str):
+        return {"role": given["role"], "content": as_text(given["content"], f"the content of {what}")}
     cells = {}
     if isinstance(given, dict):
         cells = {normalized(key): value for key, value in given.items()}

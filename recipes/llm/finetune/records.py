@@ -23,6 +23,7 @@ from .messages import (
     is_empty,
     normalized,
     refuse_python_messages,
+    spellings,
 )
 
 
@@ -123,11 +124,9 @@ class Columns:
 
     def fit(self, names: Iterable[str]) -> list[str]:
         """Return the one or two of these columns that are trained on, or none."""
-        present = {normalized(name) for name in names}
+        present = spellings(tuple(names))
         if self.names is not None:
-            if present.issuperset(self.names):
-                return self.names
-            return []
+            return self.names if present.keys() >= set(self.names) else []
         chat = _first_in(_CHATS, present)
         if chat:
             return [chat]
@@ -282,7 +281,7 @@ class _Cells:
 
 
 def _first_in(names: Iterable[str], present: Container[str]) -> str | None:
-    return next((name for name in names if name in present), None)
+    return next(filter(present.__contains__, names), None)
 
 
 def _whole_chat(cells: _Cells, messages: list[Message]) -> Chat:

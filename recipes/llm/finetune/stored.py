@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import struct
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -49,8 +50,8 @@ def write(folder: Path, examples: Iterable[Example], vocab_size: int, about: Cal
         end = 0
         for example in examples:
             end += tokens.write(example.ids.astype(dtype).tobytes() + example.marks)
-            index.write(np.array([end, len(example.ids), example.target], "<i8").tobytes() + example.digest)
-            index.write(example.prompt or example.digest)
+            hashes = example.digest + (example.prompt or example.digest)
+            index.write(struct.pack("<3q", end, len(example.ids), example.target) + hashes)
         sizes = {_TOKENS: end, _INDEX: index.tell()}
         if (folder / DOCUMENTS).exists():
             sizes[DOCUMENTS] = (folder / DOCUMENTS).stat().st_size

@@ -123,6 +123,8 @@ class Template:
         self._special = re.compile("|".join(map(re.escape, sorted(special, key=len, reverse=True))))
         self._style = _CallStyle()
         self._takes_reasoning = False
+        self.has_prompt: dict[tuple[str, bool], bool] = {}
+        """Whether it writes a generation prompt, by the role of the last message and the presence of tools."""
         self.ends: list[str] = []
         closes = self._try_answer()
         self._try_calls(closes)
