@@ -128,11 +128,6 @@ def has_unseen_replicas(trainer: Trainer | None) -> bool:
     return in_bucket or not can_compare(trainer)
 
 
-def has_other_nodes(trainer: Trainer | None) -> bool:
-    """Check for other machines, which may have the data that this one lacks."""
-    return trainer is not None and (trainer.num_nodes > 1 or has_unseen_replicas(trainer))
-
-
 class Shares:
     """The samples of a data set that this rank reads. Creating it is collective.
 

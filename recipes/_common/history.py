@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -23,6 +23,8 @@ from lightning_dopt.lightning import (
 from lightning_dopt.strategies.link import has_other_machines
 
 from .data_sharing import has_unseen_replicas
+from .errors import InputError
+from .wording import listed
 
 METRIC = "may_have_seen_held_out"
 """Is logged as 1 with the scores of a model that has the mark of :mod:`lightning_dopt.export.division`."""
@@ -101,6 +103,8 @@ class History:
 class DividedData(LightningDataModule):
     """A data module that holds rows out by itself. Its module has a :class:`History`."""
 
+    allow_missing_shards = False
+
     def __init__(self) -> None:
         super().__init__()
         self.facts_of_run: dict[str, Any] | None = None
@@ -111,6 +115,14 @@ class DividedData(LightningDataModule):
     def training_sets(self) -> set[str]:
         """After ``setup``: return the hash of each distinct training set of the ranks; none if unknown. Collective."""
         raise NotImplementedError
+
+    def _refuse_missing(self, missing: Mapping[str, Sequence[str]], uses: Iterable[str]) -> None:
+        """Stop if shards for these uses are missing, unless other machines may have them."""
+        names = [name for use in uses for name in missing.get(use, ())]
+        has_others = self.trainer is not None and (self.trainer.num_nodes > 1 or has_unseen_replicas(self.trainer))
+        if names and not (has_others or self.allow_missing_shards):
+            advice = "add them, or pass --data.allow_missing_shards true"
+            raise InputError(f"{len(names):,} shard(s) are missing: {listed(names, 3)}; {advice}")
 
     @property
     def _history(self) -> History:

@@ -53,14 +53,19 @@ def beside(root: Path) -> list[Path]:
 def lists_above(root: Path, is_example: Callable[[str], object]) -> list[Path]:
     """Return the files next to a folder, or next to any above it, that are named for held-out data and name its examples."""
     root = Path(os.path.abspath(root))
+    own = split_of(root.name)
 
     def names_example(file: Path, word: str) -> object:
         if os.path.exists(file.parent / word):
             return root in Path(os.path.abspath(file.parent / word)).parents
-        return not split_of(root.name) and is_example(word)  # the images of another split may have the same names
+        return not own and is_example(word)  # the images of another split may have the same names
 
+    if own in ("val", "test"):
+        return []
     near = (file for folder in (root, *root.parents)[:-1] for file in beside(folder) if root not in file.parents)
-    named = (file for file in near if split_of_list(file) in ("val", "test") or _OF_SPLITS.fullmatch(file.stem))
+    named = (
+        file for file in near if split_of_list(file) in ("val", "test") or (not own and _OF_SPLITS.fullmatch(file.stem))
+    )
     return [file for file in candidates(named) if any(names_example(file, word) for word in _words_in(file) or ())]
 
 

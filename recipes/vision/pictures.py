@@ -29,12 +29,10 @@ from .._common.classifier import build_network, has_all, stored_classes
 from .._common.continuing import continuing, loader_class, skipping_trained
 from .._common.data_sets import hub
 from .._common.data_sets.choice import Wanted
-from .._common.data_sets.names import doubts_about_missing
 from .._common.data_sharing import (
     Shares,
     can_compare,
     gather,
-    has_other_nodes,
     has_unseen_replicas,
     on_every_rank,
 )
@@ -290,12 +288,8 @@ class PictureFolder(DividedData):
         found = sources.shards_of(path, wanted, uses, account)
         account.inner = found.inner
         refuse_doubts(found.doubts if stage == "fit" else ())
-        needed = ["train", "val"]
-        if stage == "test":
-            present = {source.split for source in found.sources}
-            needed = [use for use in ("test", "val", "train") if use in present][:1]
-        missing = doubts_about_missing([name for use in needed for name in found.missing.get(use, ())])
-        refuse_doubts(() if self.allow_missing_shards or has_other_nodes(self.trainer) else missing)
+        present = [use for use in ("test", "val", "train") if any(source.split == use for source in found.sources)]
+        self._refuse_missing(found.missing, present[:1] if stage == "test" else ["train", "val"])
         self._is_packed = bool(found.sources)
         unnamed = {*(self._given or self._stored), *self.ignore_labels}.difference(*found.classes.values())
         if any(map(str.isdigit, unnamed)):  # the model or the options know classes by number

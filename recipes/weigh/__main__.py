@@ -22,6 +22,7 @@ from .._common import data_weights
 from .._common.data_sharing import gather
 from .._common.errors import InputError
 from .._common.options import Options, positive, positive_float
+from .._common.wording import option
 from . import sources
 from .model import HeadWeighing, LoRAWeighing, Weighing
 from .trusted import TrustedHead
@@ -152,7 +153,7 @@ def _weigh(args: argparse.Namespace) -> None:
     print(f"Wrote {args.out}. Of {len(weights):,} {args.per}s, {low:,} have a weight below 0.5. The most suspect are:")
     for weight, item in sorted(zip(weights, module.data.items, strict=True))[:_SHOWN]:
         print(printable(f"  {weight:.3f}  {item.place}  {item.label}  {item.text[:60]}".rstrip()))
-    print(f"To train with the weights, add --data.weights {args.out} to `dopt fit -c {args.recipe}`.")
+    print(f"To train with the weights, add {option('weights', str(args.out))} to `dopt fit -c {args.recipe}`.")
 
 
 def main(words: list[str] | None = None) -> None:

@@ -226,6 +226,14 @@ def test_a_list_further_away_stops_a_run_if_it_names_these_images(name: str, lin
         images("top/data/images")
 
 
+def test_a_list_further_away_stops_no_run_on_the_folder_of_one_split() -> None:
+    for split in ("train", "test"):
+        photos("{label}/{k}", f"top/images/{split}")
+        write(f"top/{split}.txt", [f"images/{split}/cat/0.png", "dog/1.png"])
+    write("top/splits.csv", ["images/train/cat/0.png,train", "images/test/cat/0.png,test"])
+    assert sizes(images("top/images/train")) == sizes(images("top/images/test")) == [12, 0, 0]
+
+
 def test_a_list_next_to_the_folder_of_its_split_holds_out_further_images() -> None:
     photos("train/{label}/{k}", "set")
     write("set/test/cat/0.png", image(50))

@@ -127,7 +127,9 @@ def test_the_first_step_after_a_change_has_the_new_learning_rate() -> None:
         made = trainer(
             "slow_link", 1, max_steps=steps, default_root_dir=folder, callbacks=[LastCheckpoint(folder), Note()]
         )
-        made.fit(tiny(lr=lr), PictureFolder("photos", batch_size=4), ckpt_path="last")
+        module = tiny(lr=lr)
+        module.allow_changes = True
+        made.fit(module, PictureFolder("photos", batch_size=4), ckpt_path="last")
     resumed, fresh = (
         [rate for (lr, root, step), rate in rates.items() if root.endswith(name) and step > 1] for name in "ab"
     )

@@ -11,7 +11,6 @@ from collections.abc import Collection, Sequence
 from pathlib import Path, PurePosixPath
 
 from ..splits import split_of, split_of_path
-from ..wording import listed
 from .formats import format_of
 
 COUNTED = re.compile(r"[-_](\d+)-of-(\d+)")
@@ -88,9 +87,3 @@ def missing_shards(root: Path, names: Sequence[str], known: Sequence[str] = ()) 
 def _up_to_count(name: str) -> str:
     found = COUNTED.search(name)
     return name[: found.end()] if found else name
-
-
-def doubts_about_missing(missing: Sequence[str]) -> list[str]:
-    """Name the missing shards, if there are any."""
-    advice = "add them, or pass --data.allow_missing_shards true"
-    return [f"{len(missing):,} shard(s) are missing: {listed(missing, 3)}; {advice}"] if missing else []
