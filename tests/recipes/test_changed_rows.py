@@ -73,17 +73,15 @@ def test_the_epoch_begins_again_and_the_best_scores_are_cleared(strategy: str) -
 
     def resumed(folder: str, steps: int) -> tuple:
         run = f"runs/{folder}"
-        assert fit(run, "same", 6)[0][-1] == (1, 1)
-        if folder != "same":
-            with pytest.raises(ValueError, match="other training images"):
-                fit(run, folder, steps, f"{run}/step=6.ckpt")
-            with mock.patch.object(PictureFolder, "state_dict", lambda data: state_dict(data) | {"other_rules": True}):
-                run += "_of_other_rules"
-                fit(run, "same", 6)
+        marks = {"other_rules": folder != "same"}
+        with mock.patch.object(PictureFolder, "state_dict", lambda data: state_dict(data) | marks):
+            assert fit(run, "same", 6)[0][-1] == (1, 1)
         return fit(run, folder, steps, f"{run}/step=6.ckpt")
 
     def job(rank: int) -> None:
         assert resumed("same", 8) == ([(1, 2), (1, 3)], {4.0}, None)
+        with pytest.raises(ValueError, match="other training images"):
+            fit("runs/same", "more", 12, "runs/same/step=6.ckpt")
         again = [*((1, index) for index in range(5)), (2, 0)]
         assert resumed("more", 12) == (again, {11.0}, None)
         assert resumed("other", 12) == (again, {11.0}, [])
