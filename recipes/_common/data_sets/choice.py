@@ -145,8 +145,8 @@ def select(root: Path, card: Card, wanted: Wanted, is_on_hub: bool) -> Selection
             is_asked_for = kind in given and split_of(term) != kind
             sources += [Source(root / name, name, kind, cut, is_asked_for) for name in names]
     for kind in ("train", "val", "test") if not is_on_hub else ():
-        terms = chosen.get(kind, kind).split("+")
-        known = [name for term in terms for each in meant(card.missing, term) for name in card.missing[each]]
+        own = [each for term in chosen.get(kind, kind).split("+") for each in meant(card.missing, term)]
+        known = [name for each in own for name in card.missing[each]]
         missing[kind] = missing_shards(root, [source.name for source in sources if source.split == kind], known)
     found = Selection(sources, card.classes, notes=list(card.notes), missing=missing, inner=inner, chosen=chosen)
     if unlisted := sorted(set(card.names).difference(*splits.values())):
