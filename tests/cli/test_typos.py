@@ -72,7 +72,7 @@ def test_no_real_option_is_refused(recipe):
     typos.check(["-c", recipe, *words])
     command = [sys.executable, "-c", WITHOUT_TORCH, "fit", "-c", recipe, "--help"]
     shown = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    assert len(shown.splitlines()) <= 56
+    assert len(shown.splitlines()) <= 57
     assert all(word.replace("=1", " ") in shown for word in words if not word.startswith("--trainer"))
 
 

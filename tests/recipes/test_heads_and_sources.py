@@ -72,8 +72,7 @@ def test_a_placeholder_is_named_with_the_option_that_skips_it(recipe, capsys):
     else:
         Path("texts/more.csv").write_text("text,label\n1,-\n2,-\n")
     advice = """--data.ignore_labels '["-"]'"""
-    dopt(f"data {options}")
-    assert advice in "".join(capsys.readouterr())
+    assert advice in refusal(f"data {options}", capsys)
     dopt(f"fit {options} {advice} --trainer.max_steps 1")
     assert checkpoint()["lightning_dopt.export"]["card"]["data"]["classes"] == "cat, cow, dog"
 
