@@ -124,13 +124,12 @@ def refuse_unequal_names(names: list[str]) -> None:
             )
 
 
-def refuse_unequal_loaders(batches: float) -> None:
-    """Compare the number of training batches of all ranks. Collective, on the default group.
+def refuse_unequal_loaders(all_batches: list[float]) -> None:
+    """Compare the numbers of training batches of all ranks.
 
     Raises:
         ValueError: the loaders differ between ranks.
     """
-    all_batches = plain.all_gather(batches)
     if len(set(all_batches)) > 1:
         raise RefusalError(
             f"ranks have unequal numbers of training batches, {all_batches}: ranks with more would wait for ever. "

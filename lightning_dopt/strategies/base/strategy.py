@@ -37,7 +37,7 @@ from lightning_dopt.processes.hangs import Hangs
 from lightning_dopt.processes.stop_signal import StopSignal, set_status, tell_stop
 from lightning_dopt.processes.stop_step import store_of_run
 from lightning_dopt.processes.watch import Watch
-from lightning_dopt.strategies.base import _private_ddp, ddp_options, step_schedulers
+from lightning_dopt.strategies.base import _private_ddp, ddp_options, step_samples, step_schedulers
 from lightning_dopt.strategies.base.checks import refuse_unequal_loaders
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.flags import AtSyncs, FlagExchange
@@ -277,8 +277,7 @@ class BaseStrategy(RankFiles):
     def on_train_start(self) -> None:
         """Refuse unequal numbers of batches, warn of a run that is too short for the plan, and restore random states."""
         super().on_train_start()
-        with self._name_failed_rank("comparison of loaders"):
-            refuse_unequal_loaders(self._trainer.num_training_batches)
+        self._compare_loaders()
         self._close_log_rows()  # a tuner starts training several times in one fit
         if self.log_metrics:
             self.log_rows = LogRows(self._trainer)
@@ -294,6 +293,18 @@ class BaseStrategy(RankFiles):
         self._checkpoints.resume.on_train_start(self._trainer)
         if self.resumed_schedulers is not None:
             self.resumed_schedulers.start()
+
+    def _compare_loaders(self) -> None:
+        """Refuse unequal numbers of batches, and tell the samples of a step. Collective, on the default group."""
+        own = self._trainer.num_training_batches, step_samples.samples_in_step(self._trainer)
+        with self._name_failed_rank("comparison of loaders"):
+            batches, samples = zip(*plain.all_gather(own), strict=True)
+        refuse_unequal_loaders(list(batches))
+        # The ranks of a split model read the same batch.
+        if self.distributed_sampler_kwargs["num_replicas"] != self.world_size:
+            return
+        if line := step_samples.line(samples, None if self._joins_hosted_runs else self.machines.count):
+            rank_zero_info(line)
 
     @override
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
