@@ -125,7 +125,7 @@ class Training:
             self.rounds[site.history.round.period] += 1
             if site.due:
                 await site.sync()
-                traits.tables.replicas = site.mode.replicas
+                traits.steps.replicas = site.mode.replicas
         await site.finish()
         self.seconds = clock() - began
 

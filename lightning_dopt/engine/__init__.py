@@ -22,7 +22,7 @@ Modules, by their job:
   meanwhile, perhaps on a ``side_stream``. ``phased``, ``by_neighbor``, ``rounded``, ``sites`` and ``shared_factors`` are other
   kinds of channels.
 * **Outer steps** move an anchor in ``outer_step``, and a replica in ``own_steps`` and ``replica_step``. ``traits`` has the facts
-  that they need, ``table_steps`` scales the steps of embeddings, and ``variates`` corrects for different data.
+  that they need, ``inner_steps`` lengthens the steps of Adam, and ``variates`` corrects for different data.
 * **State between steps** has one interface, in ``carried``. ``carried_syncs`` and ``channel_state`` hold that of the syncs, and
   ``resolved`` the choices that a resumed run keeps.
 * **Undone steps** are found by ``clipping``, and by ``writes`` and ``rollbacks`` from a sample of ``lines``. ``findings``

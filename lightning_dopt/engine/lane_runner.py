@@ -315,11 +315,10 @@ class LaneRunner:
     def _replicas(self) -> int:
         """The argument ``replicas`` of :meth:`Outer.begin_step`."""
         world = self.channel.world
-        if self.sender.inner == "sgd" or world.continues:
+        if world.continues:
             return 1
-        if self.sync.topology.one_sender:
-            return world.size
-        return world.size // (self.sync.topology.site_size or 1)
+        site_size = 1 if self.sync.topology.one_sender else self.sync.topology.site_size or 1
+        return self.sender.for_momentum(world.size // site_size)
 
     def _add_late(self, message: Tensor) -> None:
         """Add the change that was kept to a message, or keep both if the round has ended without this rank."""

@@ -59,7 +59,7 @@ class ReplicaStep(Carried):
         self._parameters = flat.tensors
         self._site = site
         self._sender = sender
-        self._replicas = 1 if sender.inner == "sgd" else replicas
+        self._replicas = sender.for_momentum(replicas)
         self._names: dict[Optimizer, list[str]] = {}
         """The weights of the optimizers that are within an update."""
         self._is_in_outermost = False

@@ -42,7 +42,8 @@ class Outer(Part, ABC):
 
         Args:
             optimizer: From :meth:`build`.
-            replicas: Their number if it is fixed and their optimizers normalize gradients, else 1.
+            replicas: Their number if it is fixed and their optimizers normalize gradients, else 1. Longer inner steps
+                lower it, since they make up for some of the replicas.
         """
 
     def follow_variates(self, optimizer: Optimizer) -> None:

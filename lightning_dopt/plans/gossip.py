@@ -73,7 +73,8 @@ def gossip(
             during the forward and backward pass). ``None`` means ``"atc"``, or ``"awc"`` with EXTRA.
         sync_every: Optimizer steps between exchanges (DFedAvg).
         rounds: Gossip exchanges in a row (multi-gossip).
-        scale_tables: Whether embedding tables get longer steps of Adam, which makes up for the averaging of replicas.
+        scale_tables: Whether Adam takes longer steps, which makes up for the averaging of replicas: on embedding tables, and
+            with an outer step and three or more replicas on all weights.
         outer_step: Whether each replica takes outer steps on its own progress, as under ``"fast_gossip"``. With ``sync_every``
             above 1, the weights then travel in as many fragments, one in each step.
 
@@ -141,7 +142,8 @@ def fast_gossip(
         topology: Communication graph. ``None`` means the one-peer exponential graph.
         order: As for :func:`gossip`; ``"awc"`` sends during the forward and backward pass.
         sync_every: Steps between two exchanges of a weight. With 4, a quarter of the model travels in each step.
-        scale_tables: Whether embedding tables get longer steps of Adam, which makes up for the averaging of replicas.
+        scale_tables: Whether Adam takes longer steps, which makes up for the averaging of replicas: on embedding tables, and
+            with an outer step and three or more replicas on all weights.
 
     Source: Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms?", arXiv 1705.09056, with the outer
     step of :func:`slow_link`.

@@ -183,10 +183,9 @@ class Proposal:
                     setting, interval=fitting.spaced(setting.interval, record.step_seconds, record.reached)
                 )
             record = replace(record, setting=setting)
-        if layout.fragments[0].sender.inner != "sgd":
-            record = replace(record, replicas=closing.replicas(self.counted))
+        replicas = layout.fragments[0].sender.for_momentum(closing.replicas(self.counted))
         without_momentum = tuple(name for fragment in self.round.fragments for name in fragment.without_momentum)
-        return replace(record, samples=samples, without_momentum=without_momentum)
+        return replace(record, samples=samples, replicas=replicas, without_momentum=without_momentum)
 
     def _with_sizes(self, record: Record) -> Record:
         """Add the usual size of changes, and what sites need to find their cheapest way into the run."""

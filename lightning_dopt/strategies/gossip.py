@@ -44,7 +44,8 @@ class GossipStrategy(ReplicaStrategy):
         sync_every: Optimizer steps between two averages, at least 1.
         rounds: Exchanges with neighbors per average, at least 1; more bring replicas closer together and send more.
         within: The ranks of a replica, or ``"auto"`` for the devices of a node; ``None`` is ``"auto"`` without a topology.
-        scale_tables: Whether embedding tables get longer steps of Adam, which makes up for the averaging of replicas.
+        scale_tables: Whether Adam takes longer steps, which makes up for the averaging of replicas: on embedding tables, and
+            with an outer step and three or more replicas on all weights.
         outer_step: Whether each replica takes outer steps on its own progress, as under ``"fast_gossip"``. With ``sync_every``
             above 1, the weights then travel in as many fragments, one in each step. It makes ``evaluate="auto"`` the default.
         **options: Those of :class:`ReplicaStrategy`, except ``plan``.

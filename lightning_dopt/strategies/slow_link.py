@@ -60,7 +60,8 @@ class SlowLinkStrategy(ReplicaStrategy):
             every step, and only the rounds use the slow links. 1 makes every rank a replica of its own. ``"auto"``
             means the devices of a node if there are several nodes, and 1 otherwise.
         outer: The rule, if not ``BoundedNesterov()``: its constants, the roles of parameters, the kind of the optimizer.
-        scale_tables: Whether embedding tables get longer steps of Adam, which makes up for the averaging of replicas.
+        scale_tables: Whether Adam takes longer steps, which makes up for the averaging of replicas: on embedding tables, and
+            with an outer step and three or more replicas on all weights.
         outer_lr: Selects the rule of streaming DiLoCo, with this outer rate; 0.7 if only ``outer_momentum`` is given.
         outer_momentum: Selects that rule too, with this outer momentum; 0.5 if only ``outer_lr`` is given.
         evaluate: The model that is validated; see :class:`ReplicaStrategy`.

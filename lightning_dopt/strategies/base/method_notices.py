@@ -7,7 +7,7 @@ import math
 from lightning_dopt.compress import Int4, LowRank
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.engine import Engine
-from lightning_dopt.engine.table_steps import is_gossip
+from lightning_dopt.engine.inner_steps import is_gossip
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.outer.pooled import few_updates_warning, long_rounds_warning
 from lightning_dopt.strategies.base.outer_momentum import few_rounds
@@ -99,7 +99,7 @@ def notice(engine: Engine, rung: Rung | None = None) -> str:
     if rung is not None:
         options = ", ".join(f"{option}={value}" for option, value in rung.options.items())
         parts.append(f"{rung} fit the link and the device at step {engine.step}; to pin them give {options}")
-    parts.append(engine.traits.tables.notice)
+    parts.append(engine.traits.steps.notice)
     if engine.plan.fits_codec:
         name = "adaptive_ddp"
     elif engine.plan.outer_step:
@@ -112,12 +112,10 @@ def notice(engine: Engine, rung: Rung | None = None) -> str:
 
 
 def _advice_on_rate(engine: Engine) -> str:
-    tables = engine.traits.tables
+    steps = engine.traits.steps
     # The mean of SGD's steps is the step of DDP.
     normalizes = engine.traits.sender(engine.plan.syncs[-1]).inner == "adam"
-    if not (normalizes and tables.replicas > 1 and engine.parameters.keys() - tables.names):
+    if not (normalizes and steps.replicas > 1 and engine.parameters.keys() - steps.tables):
         return ""
-    which = " of the other weights" if tables.names else ""
-    return (
-        f"averaging lowers the effective learning rate{which}, so try {tables.factor:.2g} times the one that suits DDP"
-    )
+    which = " of the other weights" if steps.tables else ""
+    return f"averaging lowers the effective learning rate{which}, so try {steps.table_factor:.2g} times the one that suits DDP"

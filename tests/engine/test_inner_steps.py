@@ -1,4 +1,4 @@
-"""Embedding tables take the steps of an optimizer with options that were scaled by hand."""
+"""Tables and layers take the steps of an optimizer with options that were scaled by hand."""
 
 import copy
 import io
@@ -19,7 +19,6 @@ from lightning_dopt.comm import lockstep
 from lightning_dopt.comm.simulated import SimulatedWorld
 from lightning_dopt.outer import BoundedNesterov, roles_of
 from lightning_dopt.strategies.base.method_notices import notice
-from lightning_dopt_command.store import log
 from tests.support.hosted_scripts import hosted
 from tests.support.trainer_tools import flat, on_ranks, trainer
 
@@ -81,7 +80,63 @@ def test_one_of_four_replicas_equals_options_by_hand(make, options):
     optimizer = make(ours.parameters(), lr=0.01)
     engine = engine_of(plans.gossip(), ours, optimizer, 4)
     assert torch.equal(stepped(ours, optimizer), stepped(theirs, by_hand(theirs, partial(make, lr=0.01), options)))
-    assert bool(engine.traits.tables.names) == bool(options)
+    assert bool(engine.traits.steps.tables) == bool(options)
+
+
+@pytest.mark.parametrize("method", [plans.slow_link, plans.fast_gossip])
+@pytest.mark.parametrize(
+    ("make", "n", "options", "for_momentum"),
+    [
+        (adamw, 2, {}, 2),
+        (adamw, 8, {"lr": 0.02, "weight_decay": 0.05}, 2),
+        (adamw, 16, {"lr": 0.02, "weight_decay": 0.05}, 4),
+        (partial(optim.Adam, weight_decay=0.1), 8, {"lr": 0.02}, 2),
+        (optim.SGD, 8, {}, 1),
+        (Counting, 8, {}, 8),
+    ],
+)
+def test_layers_equal_options_by_hand_and_the_momentum_gets_the_rest(method, make, n, options, for_momentum):
+    ours, theirs = (network()[1:] for _ in range(2))
+    optimizers = make(ours.parameters(), lr=0.01), make(theirs.parameters(), **{"lr": 0.01} | options)
+    engine = engine_of(method(), ours, optimizers[0], n)
+    for batch in torch.randn(3, 8, 4):
+        for model, optimizer in zip((ours, theirs), optimizers, strict=True):
+            optimizer.zero_grad()
+            model(batch).square().sum().backward()
+            optimizer.step()
+    assert torch.equal(flat(ours), flat(theirs))
+    assert optimizers[0].param_groups[0]["lr"] == 0.01
+    assert engine.traits.sender(engine.plan.syncs[-1]).for_momentum(n) == for_momentum
+    assert ("layers take 2 times" in notice(engine)) == bool(options)
+
+
+def test_one_unknown_optimizer_leaves_all_layers_to_the_momentum():
+    model = network()[1]
+    optimizers = [adamw([model.weight]), Counting([model.bias])]
+    world = SimulatedWorld.create(8)[0]
+    engine = dopt.Engine(plans.slow_link(), dict(model.named_parameters()), world, optimizers=optimizers)
+    assert engine.traits.sender(engine.plan.syncs[-1]).for_momentum(8) == 8
+    assert not notice(engine)
+
+
+def progress(plan, n, steps):
+    """Return how far Adam follows a weak gradient in noise. The batches of all replicas together have a noise of 1."""
+    generator = torch.Generator().manual_seed(0)
+    start = {name: torch.zeros(2000) for name in "abcd"}
+
+    def backward(rank, replica, step):
+        for weight in replica.values():
+            weight.grad = n**0.5 * torch.randn(2000, generator=generator) - 0.2
+
+    run = dopt.Simulation(plan, n, lambda _: start, backward, partial(optim.Adam, lr=1e-4))
+    return float(run.run(steps).finish().stacked("a").mean())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plan", [plans.slow_link(8), plans.fast_gossip()], ids=["slow_link", "fast_gossip"])
+@pytest.mark.parametrize("steps", [24, 160])
+def test_eight_replicas_move_as_far_as_two_from_the_first_rounds_on(plan, steps):
+    assert progress(plan, 8, steps) == pytest.approx(progress(plan, 2, steps), rel=0.08)
 
 
 @pytest.mark.parametrize(
@@ -224,15 +279,8 @@ def test_a_fit_equals_options_by_hand_resumes_and_says_so_once(tmp_path, make, p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("run_format", "machines", "is_wanted", "factor"),
-    [(6, 2, True, ROOT), (6, 1, True, 1), (6, 2, False, 1), (5, 2, True, 1)],
-)
-def test_hosted_machines_follow_their_number_in_new_runs(
-    tmp_path, monkeypatch, run_format, machines, is_wanted, factor
-):
-    monkeypatch.setattr(log, "FORMAT", run_format)
-
+@pytest.mark.parametrize(("machines", "is_wanted", "factor"), [(2, True, ROOT), (1, True, 1), (2, False, 1)])
+def test_hosted_machines_follow_their_number(tmp_path, machines, is_wanted, factor):
     def script(machine):
         module = Words()
         machine.trainer(strategy=dopt.SlowLinkStrategy(scale_tables=is_wanted), max_steps=20).fit(module)
@@ -241,6 +289,23 @@ def test_hosted_machines_follow_their_number_in_new_runs(
     for outcome in hosted(script, tmp_path, machines):
         assert outcome.result == pytest.approx([factor] * 10)
         assert outcome.said.count("scale_tables=False") == (factor > 1)
+
+
+@pytest.mark.slow
+def test_three_hosted_machines_lengthen_their_layers_and_keep_the_momentum_of_two(tmp_path, monkeypatch):
+    def script(machine):
+        counts = []
+        begin_step = BoundedNesterov.begin_step
+        monkeypatch.setattr(BoundedNesterov, "begin_step", lambda *given: counts.append(given[2]) or begin_step(*given))
+        module = Words()
+        machine.trainer(strategy=dopt.SlowLinkStrategy(), max_steps=24).fit(module)
+        return module.table_rates[12:], max(counts)
+
+    for outcome in hosted(script, tmp_path, 3):
+        table_rates, for_momentum = outcome.result
+        assert table_rates == pytest.approx([3**0.5 / 1.5**0.5] * 12)
+        assert for_momentum == 2
+        assert "layers take 1.2 times" in outcome.said
 
 
 @pytest.mark.slow
