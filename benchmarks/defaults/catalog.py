@@ -44,6 +44,7 @@ BENCHMARKS = {
     "gossip_risks": Benchmark("benchmarks.same_loss.gossip_risks", "gossip_risks", _WITH_THE_RULE),
     "widths": Benchmark("benchmarks.fine_tuning.widths", "widths", _WITH_THE_RULE),
     "fine_tuning": Benchmark("benchmarks.fine_tuning", "fine_tuning", (*_WITH_THE_RULE, "rounds"), queue=1),
+    "same_job": Benchmark("benchmarks.fine_tuning.same_job", "same_job", _WITH_THE_RULE, queue=1),
     "payoff": Benchmark("benchmarks.hosted.payoff", queue=1),
     "different_data": Benchmark("benchmarks.hosted.different_data", "different_data", ("slow_link",), queue=1),
     "stopwatch": Benchmark("benchmarks.stopwatch", "stopwatch", _WITH_THE_RULE, queue=None),
