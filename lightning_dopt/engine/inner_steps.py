@@ -31,11 +31,12 @@ from lightning_dopt.combine import Mixing, Repeated
 from lightning_dopt.engine.inner import before_update
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.inner import innermost
-from lightning_dopt.outer.shaping import MOST_SCALED, made_up_for
 from lightning_dopt.plan import Plan, Sync
 
 Group = dict[str, Any]
 
+MOST_REPLICAS = 8
+"""The options follow the replicas up to this number."""
 _OPTIMIZERS = (
     optim.Adam,
     optim.AdamW,
@@ -57,8 +58,8 @@ class InnerSteps:
         """The number of replicas that are averaged. It may change between two steps."""
         self.tables: set[str] = set()
         """The tables with scaled steps."""
-        self.layers: set[str] = set()
-        """The other weights with scaled steps: all of them, or none."""
+        self._scales_layers = False
+        """Whether all other weights have them."""
         self._is_table: dict[int, bool] = {}
         """For the identity of each of these weights."""
         self._own_groups: dict[Optimizer, list[Group]] = {}
@@ -94,29 +95,30 @@ class InnerSteps:
         if not known or len(known) < len(stepping) or len(whole) < len(optimizers):
             layers = {}
         self._is_table = {id(p): name in tables for name, p in {**tables, **layers}.items()}
-        # Senders share these sets, so they are changed in place.
-        for names, weights in ((self.tables, tables), (self.layers, layers)):
-            names.clear()
-            names.update(weights)
+        self._scales_layers = bool(layers)
+        # Senders share this set, so it is changed in place.
+        self.tables.clear()
+        self.tables.update(tables)
         for optimizer in known if self._is_table else ():
             self._add_hooks(optimizer)
 
     @property
     def table_factor(self) -> float:
         """The factor on the learning rate of :attr:`tables`."""
-        return math.sqrt(min(self.replicas, MOST_SCALED))
+        return math.sqrt(min(self.replicas, MOST_REPLICAS))
 
-    @property
     def layer_factor(self) -> float:
-        """The factor on the learning rate of :attr:`layers`."""
-        return math.sqrt(made_up_for(self.replicas))
+        """Return the factor on the learning rate of the other weights."""
+        if not self._scales_layers or self.replicas <= 2:
+            return 1.0
+        return math.sqrt(min(self.replicas, MOST_REPLICAS) / 2)
 
     @property
     def _scaled_weights(self) -> dict[str, float]:
         """The kinds of weights that have longer steps at present, in words, with their factors."""
         factors = {}
-        if self.layers and self.layer_factor > 1:
-            factors["layers"] = self.layer_factor
+        if self.layer_factor() > 1:
+            factors["layers"] = self.layer_factor()
         if self.tables and self.table_factor > 1:
             factors["embedding tables"] = self.table_factor
         return factors
@@ -149,7 +151,7 @@ class InnerSteps:
             if unscaled:
                 groups.append(group | {"params": unscaled})
             if layers:
-                groups.append(_longer(optimizer, group, self.layer_factor) | {"params": layers})
+                groups.append(_longer(optimizer, group, self.layer_factor()) | {"params": layers})
             if tables:
                 groups.append(_for_tables(optimizer, group, self.table_factor) | {"params": tables})
         self._own_groups[optimizer] = optimizer.param_groups

@@ -18,6 +18,7 @@ from lightning_dopt import plans
 from lightning_dopt.comm import lockstep
 from lightning_dopt.comm.simulated import SimulatedWorld
 from lightning_dopt.outer import BoundedNesterov, roles_of
+from lightning_dopt.outer.shaping import Message, Sender
 from lightning_dopt.strategies.base.method_notices import notice
 from tests.support.hosted_scripts import hosted
 from tests.support.trainer_tools import flat, on_ranks, trainer
@@ -117,6 +118,18 @@ def test_one_unknown_optimizer_leaves_all_layers_to_the_momentum():
     engine = dopt.Engine(plans.slow_link(), dict(model.named_parameters()), world, optimizers=optimizers)
     assert engine.traits.sender(engine.plan.syncs[-1]).for_momentum(8) == 8
     assert not notice(engine)
+
+
+def test_longer_steps_do_not_raise_the_share_that_is_orthogonalized():
+    change = torch.randn(32, 1) * torch.randn(1, 32) * 0.004 + torch.randn(32, 32) * 0.001
+    rule = BoundedNesterov(first_share=1.0)
+    messages = []
+    for factor in (1.0, 2.0):
+        changes = {"layer": factor * change}
+        sender = Sender("adam", {"layer": change.shape}, step_factor=lambda factor=factor: factor)
+        rule.shape(changes, sender, Message(rule.build([change.clone()]), 8, signs=False, isotropic=True))
+        messages.append(changes["layer"] / factor)
+    torch.testing.assert_close(*messages)
 
 
 def progress(plan, n, steps):
@@ -299,7 +312,7 @@ def test_three_hosted_machines_lengthen_their_layers_and_keep_the_momentum_of_tw
         monkeypatch.setattr(BoundedNesterov, "begin_step", lambda *given: counts.append(given[2]) or begin_step(*given))
         module = Words()
         machine.trainer(strategy=dopt.SlowLinkStrategy(), max_steps=24).fit(module)
-        return module.table_rates[12:], max(counts)
+        return module.table_rates[12:], counts[-4]
 
     for outcome in hosted(script, tmp_path, 3):
         table_rates, for_momentum = outcome.result
