@@ -189,5 +189,7 @@ def _rows(file: File, table: Table, rest: Iterable[str], keep_spaces: bool) -> I
 
 def _with_spaces(cells: list[str], row: list[str], delimiter: str) -> list[str]:
     """Read the lines of a row again with the spaces that its cells begin with, unless they stand before quotes."""
+    if not row[0].startswith(" ") and not any(f"{delimiter} " in line for line in row):
+        return cells
     typed = next(csv.reader(row, delimiter=delimiter))
     return typed if [cell.lstrip(" ") for cell in typed] == [cell.lstrip(" ") for cell in cells] else cells

@@ -195,6 +195,8 @@ class _Evaluation(DoptCLI):
         if file is not None and self.trainer.is_global_zero:
             metrics = {name.removeprefix("test/"): value for result in results for name, value in result.items()}
             report = getattr(self.model, "test_report", None) or metrics
+            if command == "test" and (split := getattr(self.datamodule, "tested_split", None)):
+                report = {"split": split, **report}
             file.write_text(json.dumps(report, indent=2) + "\n", encoding="utf-8")
 
     def predict(self, **kwargs: Any) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import codecs
 import math
 import os
-import warnings
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,10 +22,10 @@ from typing_extensions import override
 from lightning_dopt.callbacks import DifferentialPrivacy
 from lightning_dopt.data import PartitionSampler, PoissonSampler
 from lightning_dopt.files.terminal import printable
-from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
+from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.tools import check_float, check_int
 
-from ..._common.account import Account, partitions
+from ..._common.account import Account, partitions, refuse_doubts
 from ..._common.continuing import continuing
 from ..._common.data_sets import hub
 from ..._common.data_sets.choice import Wanted
@@ -36,8 +36,8 @@ from ..._common.history import DividedData
 from ..._common.resuming import another_run, compare
 from ..._common.splits import NO_TEST_SPLIT, split_of, split_of_path
 from ..._common.survey import Marks
-from ..._common.wording import listed
-from . import cache, files, parallel, preview, private_data, rows, sources
+from ..._common.wording import listed, warn
+from . import cache, files, parallel, preferences, preview, private_data, rows, sources
 from .copies import Copies
 from .dataset import Split, collate
 from .division import Division
@@ -84,6 +84,7 @@ class TextData(DividedData):
         test_path: Files for ``dopt test``; ``None`` uses the test split of ``path``.
         packing: Put several short examples into each row of a batch. A row has up to ``context`` tokens.
         split_by: The column that has the splits, or ``none``. ``None`` recognizes it by its values.
+        allow_missing_shards: Use the shards that are there. Otherwise missing ones stop a run on a single machine.
 
     Raises:
         ValueError: an option out of range, or files that cannot be used; with the file, the place and the cause.
@@ -113,6 +114,7 @@ class TextData(DividedData):
         test_path: str | list[str] | None = None,
         packing: bool = False,
         split_by: str | None = None,
+        allow_missing_shards: bool = False,
     ) -> None:
         super().__init__()
         name = type(self).__name__
@@ -123,6 +125,7 @@ class TextData(DividedData):
         self.test_path = test_path
         self.packing = packing
         self.split_by = split_by
+        self.allow_missing_shards = allow_missing_shards
         self._wanted = Wanted(config, split, val_split)
         self.val_fraction = check_float(name, "val_fraction", val_fraction, 0.0, 1.0, open_high=True)
         self.max_val = check_int(name, "max_val", max_val, 1)
@@ -144,17 +147,17 @@ class TextData(DividedData):
         """After ``setup``: whether any rank has chats."""
         self._account = Account(self.split_by, self._wanted.split)
         self._doubts: list[str] = []
-        """Are refused when the files are read for training."""
+        """About the paths that were searched."""
         found = sources.choose(self._paths, self.val_path, self._wanted, self._kept)
         self._account.inner = found.inner
+        self._source = replace(found, doubts=self._doubts + found.doubts)
         self._files = self._without_unrelated(found.train)
         self._val_files = found.val
         self._other_files = found.left_out
         self._on_hub = found.on_hub
         if found.left_out and self.test_path is None:
             count = len(found.left_out)
-            message = f"{self.path}: {count} file(s) of other splits are left out: {listed(found.left_out, 3)}"
-            warnings.warn(message, stacklevel=1)
+            warn(f"{self.path}: {count} file(s) of other splits are left out: {listed(found.left_out, 3)}")
         for chosen in (self._files, self._val_files):
             if chosen:
                 self._check_first_records(chosen)
@@ -171,10 +174,12 @@ class TextData(DividedData):
         return {use: [file for file in own if self._account.keeps(names[file])] for use, own in found.items()}
 
     def _find(self, path: str, option: str, whole: bool) -> dict[str, list[Path]]:
-        found = files.find(path, option)
+        return self._by_names(path, files.find(path, option), whole)
+
+    def _by_names(self, path: str, found: list[Path], whole: bool) -> dict[str, list[Path]]:
         if whole:
             return {"train": found}
-        return files.splits(path, found)
+        return files.splits(path, found, self._doubts if self.val_path is None else [])
 
     def _without_unrelated(self, chosen: list[Path]) -> list[Path]:
         """Leave out tables with other columns that merely lie next to a file that is named for training."""
@@ -194,7 +199,7 @@ class TextData(DividedData):
         needed = [file for file in (*named, *typed) if file in errors]
         usable = [file for file in chosen if file not in errors]
         if named and not needed:
-            warnings.warn(f"skipped {listed(errors, 3)}: the columns differ from those of {named[0]}", stacklevel=1)
+            warn(f"skipped {listed(errors, 3)}: the columns differ from those of {named[0]}")
             return usable
         first = (needed or list(errors))[0]
         if not usable or first in named:
@@ -210,7 +215,7 @@ class TextData(DividedData):
         if len(empty) == len(chosen):
             raise InputError(f"{empty[0]}: has no {self._content}")
         if empty:
-            rank_zero_warn(f"{len(empty)} file(s) have no {self._content}, such as {listed(empty[:1])}")
+            warn(f"{len(empty)} file(s) have no {self._content}, such as {listed(empty[:1])}")
 
     def _records(self, file: Path, admits: rows.Admits | None = None) -> Iterator[tuple[str, Record]]:
         return rows.records(file, self.columns, self.encoding, admits)
@@ -282,15 +287,17 @@ class TextData(DividedData):
         is_named |= all(split_of(Path(path).stem) == "test" and Path(path).is_file() for path in paths)
         use = next(filter(division.files_for, ("test", "val")), "train") if is_named else "test"
         chosen = division.files_for(use)
+        self.tested_split = "val" if not chosen else "all" if use == "train" else use
         if not chosen:
             _, held_out = self._read(model)
             if not len(held_out):
                 raise InputError(f"{self.path} has no test or validation data; pass --data.test_path")
-            warnings.warn(f"{self.path} {NO_TEST_SPLIT}", stacklevel=1)
+            warn(f"{self.path} {NO_TEST_SPLIT}")
             return held_out
+        self._refuse_missing(found.missing, [use] if division.files[use] else ["train"])
         self._choose_context(model)
         examples = self._examples(chosen, model, str(chosen[0]), division, use)
-        rank_zero_info(f"Testing on {len(examples):,} examples of {listed(chosen, 3)}")
+        rank_zero_info(f"Testing on {len(examples):,} examples of {listed(chosen, 3)} (split: {self.tested_split})")
         return self._split(examples, torch.arange(len(examples)))
 
     def _compare_ranks(self) -> None:
@@ -314,10 +321,10 @@ class TextData(DividedData):
         self._fingerprints = {rank["replica"]: rank["fingerprint"] for rank in ranks}
         self.has_chats = any(rank["chats"] for rank in ranks)
         for line in self._sources(3):
-            rank_zero_info(line)
+            rank_zero_info(printable(line))
         for fingerprint, line in {rank["fingerprint"]: rank["line"] for rank in ranks}.items():
             readers = [str(k) for k, rank in enumerate(ranks) if rank["fingerprint"] == fingerprint]
-            rank_zero_info(f"rank {', '.join(readers)}: {line}")
+            rank_zero_info(printable(f"rank {', '.join(readers)}: {line}"))
 
     @override
     def training_sets(self) -> set[str]:
@@ -364,7 +371,7 @@ class TextData(DividedData):
         else:
             splits = self._hold_out(examples)
         for note in self._overlap:
-            warnings.warn(note, stacklevel=1)
+            warn(note)
         self._note_columns(examples, present)
         self._sample = model.tokenizer.decode(splits[0].row(0)[0])[:200]
         return splits
@@ -376,7 +383,8 @@ class TextData(DividedData):
             with suppress(InputError):  # it may be on the hub, or on another machine
                 found = self._kept(path, "--data.test_path", whole=False)
                 tested |= set(found.get("test") or found.get("val") or found["train"]) - {*self._files}
-        self._account.refuse_doubts(self._doubts)
+        refuse_doubts(self._source.doubts)
+        self._refuse_missing(self._source.missing, ["train", "val"])
         return self._divided(self._files, self._val_files, sorted(tested))
 
     def _divided(self, train: list[Path], val: list[Path], test: list[Path]) -> Division:
@@ -384,9 +392,9 @@ class TextData(DividedData):
 
     def _training(self, division: Division, doubts: Counter[str]) -> Reader:
         """Judge the columns, and return a reader of the records that are not held out. It counts their copies as doubts."""
-        survey = division.judge(self.path, self._account)
+        division.judge(self.path, self._account)
         advice = "give each split a file or a folder of its own, or name it in a column 'split'"
-        self._account.refuse_unread(division.unread_lists(self._paths, survey), advice)
+        self._account.refuse_unread(division.unread_lists(self._paths), advice)
         read: Reader = division.training(doubts)
         holds_out = division.uses or division.files["test"]
         if holds_out and not self._account.faults and not any(any(read(file)) for file in self._files):
@@ -405,7 +413,7 @@ class TextData(DividedData):
         self._account.note("unused columns", map(repr, unused))
         meant = self.columns.inputs if self.columns.names is None else ["context"]
         if doubted := [repr(name) for name in unused if unused[name] in meant]:
-            warnings.warn(f"{self.path}: {listed(doubted)} is not trained on (--data.columns)", stacklevel=1)
+            warn(f"{self.path}: {listed(doubted)} is not trained on (--data.columns)")
 
     def _note_overlap(self, train: Examples, val: Examples) -> None:
         examples = int(torch.isin(val.digests, train.digests).sum())
@@ -481,15 +489,17 @@ class TextData(DividedData):
                 options.append(weights.fingerprint)
             key = cache.key(compared, [*options, division.uses], [type(maker), Account])
             examples = cache.cached(folder / key, write)
-            rank_zero_info(f"the tokens of {source} are kept in {folder}")
+            rank_zero_info(printable(f"the tokens of {source} are kept in {folder}"))
         notes = examples.about["notes"]
         for then, now in zip(examples.about["files"], chosen, strict=True):  # the files may have moved since
             notes[:] = [note.replace(f" at {then}", f" at {now}") for note in notes]
         for note in notes:
-            warnings.warn(printable(note), stacklevel=1)  # on every rank, since each may have its own files
+            warn(note)  # on every rank, since each may have its own files
         for doubt, count in examples.about["doubts"].items():
+            if doubt.startswith(preferences.MAYBE_BAD):
+                raise InputError(f"{source}: {count:,} row(s) {doubt}")
             if doubt not in USUAL_IN_FEW or 2 * count > max(examples.about["used"].values(), default=0):
-                warnings.warn(f"{self.path}: {count:,} row(s) {doubt}", stacklevel=1)
+                warn(f"{self.path}: {count:,} row(s) {doubt}")
         return examples
 
     def _cache_folder(self, chosen: list[Path]) -> Path | None:
