@@ -21,7 +21,6 @@ import torch
 from torch import nn
 
 from lightning_dopt._utils.patch import patch, patched
-from lightning_dopt.engine.equal import digests
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import causal_lm
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn, sized_len
@@ -35,8 +34,10 @@ from lightning_dopt.loops.trainer_folders import FILE
 from lightning_dopt.loops.trainer_metrics import SharedEvaluations
 from lightning_dopt.plan import Plan
 from lightning_dopt.processes import launcher
+from lightning_dopt.sites.features.metrics.best import Candidate
 from lightning_dopt.strategies.base import checks, outer_momentum, start
 from lightning_dopt.strategies.machine.batches import length_of
+from lightning_dopt.strategies.machine.features.metrics import digest_of
 
 _ONLY_METRICS = {
     ("transformers.trainer", "Trainer"): "_track_num_input_tokens",
@@ -90,6 +91,7 @@ class AttachedTrainer:
             "store_flos": self._store_flos,
             "evaluate": self._evaluate,
             "evaluation_loop": self._evaluation_loop,
+            "_determine_best_metric": self._determine_best,
             "predict": partial(self._on_mean, "trainer.predict()"),
             "_save": self._save_model,
             "_save_checkpoint": self._save_checkpoint,
@@ -188,7 +190,9 @@ class AttachedTrainer:
             if run.at_site:
                 run.order_loader(loader)
         evaluates = run.at_site and trainer.args.eval_strategy != "no"
-        self._evaluations = run.share_evaluations() if evaluates else None
+        self._evaluations = run.share_evaluations(evaluates) if run.at_site else None
+        if evaluates:
+            run.rounds.count_once(sys.modules["transformers"].EarlyStoppingCallback, "on_evaluate", lambda _: True)
         if evaluates and self._evaluations is None:
             rank_zero_info(
                 "attach_trainer: evaluation metrics cover this machine only, and so do its best checkpoint and a plateau scheduler"
@@ -350,12 +354,30 @@ class AttachedTrainer:
 
     def _evaluation_loop(self, evaluation_loop: Callable[..., Any], dataloader: Any, *args: Any, **options: Any) -> Any:
         output = evaluation_loop(dataloader, *args, **options)
-        if not (self._evaluates and self._training) or self._evaluations is None:
+        evaluations = self._evaluations
+        if not self._evaluates or evaluations is None:
             return output
         prefix = options.get("metric_key_prefix", "eval")
-        return output._replace(
-            metrics=self._evaluations.merged(dataloader, output.metrics, output.num_samples or 1, prefix)
-        )
+        metrics = evaluations.merged(dataloader, output.metrics, output.num_samples or 1, prefix)
+        if self._training and 0 < evaluations.datasets_of_best < self.run.rounds.validations.datasets:
+            state = self.trainer.state
+            state.best_metric = state.best_global_step = state.best_model_checkpoint = None
+            evaluations.datasets_of_best = 0
+            rank_zero_info(
+                "attach_trainer: a machine has brought evaluation data, so the earlier best score does not count"
+            )
+        return output._replace(metrics=metrics)
+
+    def _determine_best(self, determine: Callable[..., bool], *args: Any, **options: Any) -> bool:
+        """Save each best model that may be loaded. A later evaluation of the same weights would not be better."""
+        if self._evaluations is None:
+            return determine(*args, **options)
+        validations = self.run.rounds.validations
+        is_best = not validations.is_hidden and determine(*args, **options)
+        if is_best:
+            self._evaluations.datasets_of_best = validations.datasets
+            self.trainer.control.should_save |= self.trainer.args.load_best_model_at_end
+        return is_best
 
     def _on_mean(self, call: str, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
         if not self._training:
@@ -446,18 +468,25 @@ class AttachedTrainer:
             run.finish()
             load()
             return
-        loaded: list[int] = []
+        state = self.trainer.state
+        loaded = ""
+        ranked: list[Candidate] = []
 
-        def load_and_note() -> None:
+        def load_and_compare() -> None:
+            nonlocal loaded, ranked
             load()
-            loaded.extend(self._hashes())
+            loaded = digest_of(run.loop.module)
+            if self._evaluations is not None:
+                score = float(state.best_metric) if state.best_model_checkpoint else None
+                ranked = self._evaluations.wait_for_better(score, self.trainer.args.greater_is_better)
 
-        run.finish_with(load_and_note)
+        run.finish_with(load_and_compare)
+        result = digest_of(run.loop.module)
         # A machine that came late or was away may have missed the best checkpoint.
-        self._lacks_best = loaded != self._hashes()
-
-    def _hashes(self) -> list[int]:
-        return digests(parameter for parameter in self.trainer.model.parameters() if parameter.requires_grad)
+        self._lacks_best = result != loaded
+        if self._lacks_best and ranked:
+            # The best machine may have died before it had stored its model.
+            state.best_metric = next((one for one in ranked if one["hashes"][""] == result), ranked[0])["score"]
 
     def _end(self, on_train_end: Callable[..., Any], *args: Any, **options: Any) -> Any:
         trainer = self.trainer

@@ -174,12 +174,12 @@ class SiteRun(Run):
         self._same_batches.close()
         order.for_transformers(loader, self.rounds.loaders)
 
-    def share_evaluations(self) -> SharedEvaluations | None:
+    def share_evaluations(self, while_training: bool) -> SharedEvaluations | None:
         """Begin to share the metrics of transformers, if the run does that. Collective, after :meth:`begin`."""
         sharing = self.rounds.feature(MetricSharing)
         if sharing is None:
             return None
-        return SharedEvaluations(sharing)
+        return SharedEvaluations(sharing, while_training)
 
     @override
     def load_state_dict(self, state: State) -> None:
@@ -336,6 +336,7 @@ class _ModelOfSites(MeanModel):
         rounds.writes.compare()
         if validates:
             rounds.before_validation()
+            rounds.note_validated_model()
         elif not rounds.module_is_as_validated:
             rounds.show()
         self._shown = True

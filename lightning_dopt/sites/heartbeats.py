@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from collections import deque
 from collections.abc import Callable, Collection
@@ -145,9 +146,9 @@ class Heartbeats:
         alive = self.living(BEHIND_SILENCE) | (self._last.keys() - self.overdue(self._listed))
         return alive - self.behind()
 
-    def living(self, silence: float) -> set[int]:
-        """Return the other sites with a new heartbeat within so many seconds before the last listing."""
-        return {number for number, last in self._last.items() if self._listed - last.seen < silence}
+    def living(self, silence: float, until: float = math.inf) -> set[int]:
+        """Return the other sites with a new heartbeat within so many seconds before the last listing, up to a step."""
+        return {n for n, last in self._last.items() if self._listed - last.seen < silence and last.step <= until}
 
     def overdue(self, at: float) -> set[int]:
         """Return the sites that are silent at a time, as far as the listings have shown.

@@ -287,7 +287,7 @@ class Offline(Mode):
         self.pace.stop_watching()
         self.pace.is_alone = True
         self.rounds.reset_features()
-        reunion = Reunion(self.model, self.rounds.sender, self.counter)
+        reunion = Reunion(self.model, self.rounds.sender, self.counter, self.site.keeper)
         unfinished, self._unfinished = self._unfinished, None  # it holds the tensors of the pending rounds
         self._rejoining = self.site.tasks.spawn(reunion.run(None if unfinished is None else unfinished()))
 
@@ -429,6 +429,8 @@ class Offline(Mode):
     async def _rejoin(self) -> None:
         """Continue from the run's model, which has taken over what this site has trained offline, or does without it."""
         self._rejoining.result()  # raises its error
+        if self.model.is_dropped and self.model.apart.samples > 0.0:
+            await self.site.keeper.keep_dropped()
         self.site.mode = Online(self.site)
         self.pace.is_alone = False
         for anchor in self.history.anchors.values():

@@ -1,7 +1,7 @@
 """A machine's own copy of the run's model, in the folder of ``dopt join``. It outlives the host.
 
 The copy is a run of its own in ``own/<creator of the run>``, with one snapshot and one record. So ``dopt export`` reads it like
-any run, and ``dopt host`` starts a new run from it.
+any run, and ``dopt host`` starts a new run from it. A model that the run drops gets such a copy in ``dropped/``.
 """
 
 from __future__ import annotations
@@ -130,20 +130,28 @@ async def newest(entry: RunEntry) -> Saved | None:
     return await saved_in(entry, records[-1].parents[1])
 
 
+def folder_for_dropped(entry: RunEntry, step: int) -> Path | None:
+    """Return a new folder for a model that the run drops, and name it to the user; ``None`` without a launcher."""
+    if entry.options.folder is None:
+        return None
+    folder = entry.options.folder / "dropped" / f"step-{step}-{secrets.token_hex(2)}"
+    entry.client.warn(f"keeps the dropped model; `dopt export {folder}` reads it")
+    return folder
+
+
 class OwnCopy:
     """Keeps the copy up to date. A disk that fails costs a warning, not the run.
 
     Args:
         entry: This site's entry, with the folder of its launcher.
-        model: The description of the run's model.
+        folder: The folder of the copy.
         tasks: Background tasks of this site.
     """
 
-    def __init__(self, entry: RunEntry, model: Mapping[str, Any], tasks: Tasks) -> None:
-        assert entry.options.folder is not None
+    def __init__(self, entry: RunEntry, folder: Path, tasks: Tasks) -> None:
         self.entry = entry
         self.tasks = tasks
-        self.folder = entry.options.folder / "own" / model["creator"]
+        self.folder = folder
         self._client = _client(entry, self.folder)
         self._client.envelope = entry.client.envelope
         self._due = now()

@@ -21,13 +21,14 @@ from .alone import Alone, Apart
 from .anchors import IN_MEMORY, norm_of, with_sizes
 from .fragments import FlatFragment
 from .history import History
+from .keeping import CopyKeeper
 from .screening import BUFFER_LIMIT, Screen
 from .sender import OfferSender
 from .snapshots import Blob
 from .steps import StepCounter
 
 FARTHEST = 1000
-"""Steps. If both sides have trained apart for longer, their models are not averaged: the side with fewer samples is dropped."""
+"""Steps. If both sides have trained apart for longer, their models are not averaged: the run drops the side with fewer samples."""
 LARGER = 0.55
 """The weight from which a site's work is the larger one, and is uploaded however long that takes."""
 STANDSTILL = 600.0
@@ -75,10 +76,12 @@ class Reunion:
         alone: The site's own rounds.
         sender: Sender of the site.
         counter: The steps of the site, which continue meanwhile.
+        keeper: Keeps the run's model if this site's replaces it.
     """
 
-    def __init__(self, alone: Alone, sender: OfferSender, counter: StepCounter) -> None:
+    def __init__(self, alone: Alone, sender: OfferSender, counter: StepCounter, keeper: CopyKeeper) -> None:
         self.alone = alone
+        self.keeper = keeper
         self.sender = sender
         self.counter = counter
         self.history: History = sender.history
@@ -180,7 +183,7 @@ class Reunion:
                 offer = self._offer_of(upload)
                 if await self._is_stale(upload, offer):
                     return False
-                if await self._take_part(offer):
+                if await self._take_part(offer, bool(replaces)):
                     self._say_returned(self.history.head.returns[offer.site], replaces)
                     return self.alone.holds
         finally:
@@ -230,7 +233,7 @@ class Reunion:
                 return True
         return not self.alone.holds
 
-    async def _take_part(self, offer: Offer) -> bool:
+    async def _take_part(self, offer: Offer, replaces: bool = False) -> bool:
         """Make an offer in the next round, and return whether its record has taken it."""
         history = self.history
         due = history.round
@@ -242,6 +245,8 @@ class Reunion:
             fingerprint=history.fingerprint(),
         )
         record, result = await self.sender.round(self.sender.with_features(offer), {})
+        if replaces and offer.site in record.returns:
+            await self.keeper.keep_replaced()
         await history.apply(record, result)
         await asyncio.sleep(0)
         if offer.site not in record.returns:

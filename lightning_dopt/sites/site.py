@@ -88,8 +88,6 @@ class Site:
         self.standing = Standing(self.client.warn)
         self.tasks = Tasks()
         self.keeper = CopyKeeper(self)
-        self.shares_late_writes = False
-        """Whether the loop shares the weights that hooks write after the last round."""
         self.features = features
         for feature in features:
             feature.site = self
@@ -225,10 +223,8 @@ class Site:
         if not self.mode.has_last_model:
             self.rounds.wrote_as_newcomer = False
             self.live.overwritten()
-        elif not (self.shares_late_writes and self.head.last):
-            self.client.warn(
-                "weights that were written after the last round stay on this machine; `dopt export` lacks them"
-            )
+        elif not self.head.last:
+            self.client.warn("it has left the run, so the weights that were written since stay on this machine")
 
     async def sync(self) -> None:
         """Apply the round that is due, and begin the next. :attr:`step` jumps if the run has moved on."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from lightning_dopt.errors import RefusalError
-from lightning_dopt_command.store import stopping
+from lightning_dopt_command.store import places, series, stopping
 
 from . import joining, own_copy
 from .alone import Alone, Apart
@@ -208,6 +209,9 @@ def _is_unmerged(history: History, step: int, apart: Apart) -> bool:
         return False
     if head.last or (head.calendar is not None and head.calendar.ended):
         history.client.warn(f"its {step - apart.step:,} offline steps are dropped: the run ended in the meantime")
+        own = places.own_copy(series.address_of(str(history.member.options.folder), 1))
+        if own and (folder := own_copy.folder_for_dropped(history.member, step)):
+            shutil.copytree(own, folder)
         return False
     return True
 

@@ -133,8 +133,10 @@ def check_url(url: object, owner: str) -> str:
     return text
 
 
-def open_store(url: str, options: Mapping[str, Any] | None = None) -> Store:
+def open_store(url: str, options: Mapping[str, Any] | None = None, is_named: bool = True) -> Store:
     """Return the store at an address, without connecting to it. ``options`` are those of :class:`BucketStore`.
+
+    A host that has finished keeps serving only for the connections that are named after their machine.
 
     Raises:
         ValueError: the address is a host's, and the environment has no valid invitation.
@@ -143,22 +145,22 @@ def open_store(url: str, options: Mapping[str, Any] | None = None) -> Store:
 
     whole, number = series.split(url)
     if number is not None:
-        return series.store_of(open_store(whole, options), number)
+        return series.store_of(open_store(whole, options, is_named), number)
     if url.startswith(f"{invitation.SCHEME}://"):
-        return _open_host(url)
+        return _open_host(url, os.environ.get("DOPT_SITE", "") if is_named else "")
     if url.partition("://")[0] in SCHEMES and "://" in url:
         return BucketStore(url, options or {})
     return FolderStore(url.removeprefix("file://"))
 
 
-def _open_host(url: str) -> Store:
+def _open_host(url: str, name: str) -> Store:
     from lightning_dopt_command.store.host.store import HostStore  # imports aiohttp, and this module
 
     word = os.environ.get(invitation.VARIABLE)
     if not word:
         raise RefusalError(f"{url}: a host needs its invitation; start with `dopt join`, or set {invitation.VARIABLE}")
     address = url.partition("://")[2].rstrip("/")
-    return HostStore(pasted.parse(word).at(address), os.environ.get("DOPT_SITE", ""))
+    return HostStore(pasted.parse(word).at(address), name)
 
 
 class FolderStore(Store):

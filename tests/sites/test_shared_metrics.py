@@ -1,27 +1,23 @@
 """Validation under a launcher covers the data of all machines, and the best checkpoint is the same on each."""
 
-from pathlib import Path
+import time
 
 import pytest
 import torch
 from lightning.pytorch import Callback, LightningModule, seed_everything
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from torch import nn
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader, Subset, TensorDataset, random_split
 from torchmetrics import MetricCollection
 from torchmetrics.classification import BinaryAUROC, BinaryF1Score, BinaryPrecision, BinaryRecall
 from torchmetrics.regression import PearsonCorrCoef
 
 from lightning_dopt import SlowLinkStrategy
-from lightning_dopt.sites.features.metrics import best, exchange
+from lightning_dopt.sites.features.metrics import best, roster
 from tests.support.hosted_scripts import ddp, hosted
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(autouse=True)
-def waits_under_any_load(monkeypatch):
-    monkeypatch.setattr(exchange, "FIRST_WAIT", 200.0)
 
 
 def samples(count, seed):
@@ -58,7 +54,9 @@ class Measured(Net):
     def __init__(self):
         super().__init__()
         self.f1 = BinaryF1Score()
-        self.collection = MetricCollection([BinaryAUROC(), BinaryPrecision(), BinaryRecall()], prefix="val_")
+        self.collection = MetricCollection(
+            [BinaryAUROC(thresholds=50), BinaryPrecision(), BinaryRecall()], prefix="val_"
+        )
         self.pearson = PearsonCorrCoef()
 
     def validation_step(self, batch, index, dataloader_idx):
@@ -133,13 +131,19 @@ def best_fit(machine, val_seed=9, callbacks=(), epochs=6, **options):
     }
 
 
+def loss_of(weights, seeds):
+    module = Net()
+    module.load_state_dict({name: torch.as_tensor(values) for name, values in weights.items()})
+    return sum(module.training_step(samples(16, seed).tensors, 0).item() for seed in seeds) / len(seeds)
+
+
 def test_a_late_machine_gets_the_best_checkpoint(tmp_path):
     host, late = hosted(best_fit, tmp_path, late=36)
     assert late.result == host.result
     assert host.result["epoch"] == 0
     assert late.result["score"] == pytest.approx(late.result["loss"])
     assert len(list(tmp_path.glob("machine1/saved/*.ckpt"))) == 2, "its own best stays"
-    (choice,) = filter(Path.is_file, tmp_path.glob("objects/metrics/best/**/*"))
+    (choice,) = tmp_path.glob("objects/metrics/best/*/*/choice")
     assert '"names":["head.bias","head.weight"]' in choice.read_text()
     assert not list(tmp_path.glob("objects/metrics/parts/*")), "equal data need no parts"
 
@@ -150,14 +154,35 @@ def test_nothing_is_copied_between_machines_with_the_same_best(tmp_path):
     assert "copied the" not in first.said + second.said
 
 
-def test_a_line_names_the_machine_with_a_best_that_cannot_be_copied(tmp_path, monkeypatch):
+def best_of_fit(machine, val_seed=9, callbacks=(), **options):
+    saver = ModelCheckpoint("saved", monitor="val_rising")
+    machine.trainer([saver, *callbacks], **options).fit(Net(), loader(seed=machine.number), loader(16, val_seed))
+    return saver.best_model_path, saver.best_model_score
+
+
+def test_a_best_that_cannot_be_copied_leaves_the_path_empty(tmp_path, monkeypatch):
     async def lost(*_):
         pass
 
     monkeypatch.setattr(best.BestExchange, "send", lost)
-    host, late = hosted(best_fit, tmp_path, late=36)
-    assert late.result["score"] > host.result["score"]
+    host, late = hosted(lambda machine: best_of_fit(machine, max_epochs=6), tmp_path, late=36)
+    assert "epoch=0" in host.result[0]
+    assert late.result == ("", None)
     assert f"machine machine0 has it at {tmp_path}/machine0/saved/epoch=0" in late.said
+
+
+def test_a_machine_that_comes_after_the_end_gets_the_best_checkpoint(tmp_path):
+    def script(machine):
+        if machine.number:
+            machine.wait_for("ended")
+        machine.late = 0
+        path, score = best_of_fit(machine, max_epochs=3)
+        return torch.load(path, weights_only=False)["state_dict"], score
+
+    host, late = hosted(script, tmp_path, late=1000)
+    assert not late.batches
+    assert host.result[1] < 1
+    torch.testing.assert_close(late.result, host.result, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("split", ["unseeded", "seeded", "disjoint"])
@@ -177,11 +202,11 @@ def test_a_split_that_leaks_gets_a_warning(tmp_path, split):
 
 def test_scores_on_fewer_data_do_not_compete(tmp_path):
     host, late = hosted(lambda machine: best_fit(machine, val_seed=machine.number), tmp_path, late=36)
-    assert "forget their best scores" in host.said
+    assert "now covers 2 machines' data instead of 1" in host.said
     assert host.result["weights"] == late.result["weights"]
     assert host.result["epoch"] >= 2
-    mean = (host.result["loss"] + late.result["loss"]) / 2
-    assert host.result["score"] == late.result["score"] == pytest.approx(host.result["epoch"] + mean, abs=0.02)
+    loss = loss_of(host.result["weights"], seeds=(0, 1))
+    assert host.result["score"] == late.result["score"] == pytest.approx(host.result["epoch"] + loss)
     assert list(tmp_path.glob("machine0/saved/epoch=0*.ckpt"))
 
 
@@ -193,21 +218,160 @@ def test_machines_with_their_own_data_stop_early_with_one_best(tmp_path, fault):
     host, other = hosted(script, tmp_path, **fault)
     assert host.validations[-2].metrics == other.validations[-2].metrics, "the last validation of the fit"
     assert host.result["weights"] == other.result["weights"]
-    mean = (host.result["loss"] + other.result["loss"]) / 2
-    assert host.result["score"] == other.result["score"] == pytest.approx(mean)
-    assert "forget" not in host.said + other.said
-    assert "trainer.validate cover this machine only" in host.said
+    loss = pytest.approx(loss_of(host.result["weights"], seeds=(0, 1)))
+    assert host.result["score"] == other.result["score"] == loss
+    assert host.result["loss"] == other.result["loss"] == loss
 
 
-def test_machines_that_validate_their_own_weights_get_one_best(tmp_path):
+class Recorded(Net):
+    """Notes the weights and the score of each validation, and the scores that its scheduler has counted."""
+
+    def __init__(self):
+        super().__init__()
+        self.seen = []
+
+    def on_validation_epoch_start(self):
+        self.weights = {name: tensor.tolist() for name, tensor in self.state_dict().items()}
+
+    def on_validation_end(self):
+        if not self.trainer.sanity_checking:
+            self.seen.append((self.weights, self.trainer.callback_metrics["val_loss"].item()))
+
+    def configure_optimizers(self):
+        optimizer = super().configure_optimizers()
+        self.plateau = ReduceLROnPlateau(optimizer, patience=0, threshold=0.0)
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": self.plateau, "monitor": "val_loss"}}
+
+
+@pytest.mark.parametrize("slower", [1, 3])
+def test_frequent_validations_score_the_shared_model_and_are_no_plateau(tmp_path, slower):
     def script(machine):
-        strategy = SlowLinkStrategy(8, fragments=1)
-        return best_fit(machine, epochs=2, val_check_interval=3, strategy=strategy)
+        module = Recorded()
+        saver = ModelCheckpoint("saved", monitor="val_loss")
+        callbacks = [saver, EarlyStopping("val_loss", patience=1)]
+        trainer = machine.trainer(callbacks, max_epochs=8, strategy=SlowLinkStrategy(12, fragments=1))
+        trainer.fit(module, loader(16, 5 * machine.number), loader(16, 5 * machine.number))
+        saved = torch.load(saver.best_model_path, weights_only=False)["state_dict"]
+        return module.seen, (saved, saver.best_model_score.item()), trainer.current_epoch
 
-    first, second = hosted(script, tmp_path)
-    assert "own weights" in first.said
-    assert first.result == second.result
-    assert first.result["score"] == pytest.approx(first.result["loss"])
+    for outcome in hosted(script, tmp_path, slower=slower):
+        seen, best, epochs = outcome.result
+        for weights, score in [*seen, best]:
+            assert score == pytest.approx(loss_of(weights, seeds=(0, 5)))
+        assert len({score for _, score in seen}) < len(seen)
+        assert epochs == 8
+        assert {batch.lr for batch in outcome.batches} == {0.01}
+
+
+def test_weights_that_a_callback_swaps_in_are_not_scored_as_one_model(tmp_path):
+    averaging = pytest.importorskip("lightning.pytorch.callbacks.weight_averaging")
+
+    def script(machine):
+        path, score = best_of_fit(machine, machine.number, [averaging.WeightAveraging()], max_epochs=3)
+        saved = torch.load(path, weights_only=False)
+        return loss_of(saved["state_dict"], seeds=(0, 1)) + saved["epoch"], score.item()
+
+    for outcome in hosted(script, tmp_path):
+        assert outcome.result[1] == pytest.approx(outcome.result[0])
+
+
+def test_a_machine_that_leaves_with_its_data_does_not_decide_the_best(tmp_path):
+    def script(machine):
+        saver = ModelCheckpoint("saved", monitor="val_loss")
+        trainer = machine.trainer([saver], max_epochs=6, max_steps=24 if machine.number else -1)
+        trainer.fit(Net(), loader(seed=5 * machine.number), loader(16, 5 * machine.number))
+        return saver.best_model_path and torch.load(saver.best_model_path, weights_only=False), saver.best_model_score
+
+    saved, score = hosted(script, tmp_path)[0].result
+    assert saved["epoch"] > 2
+    assert score.item() == pytest.approx(loss_of(saved["state_dict"], seeds=(0,)))
+
+
+class Tested(Net):
+    __test__ = False
+
+    def __init__(self, auroc=None):
+        super().__init__()
+        self.auroc = auroc or BinaryAUROC(thresholds=50)
+
+    def validation_step(self, batch, index):
+        super().validation_step(batch, index)
+        self.auroc.update(batch[0][:, 0], batch[1])
+        self.log("val_auroc", self.auroc)
+
+    test_step = validation_step
+
+
+def auroc_of(metric, seeds):
+    inputs, labels = map(torch.cat, zip(*(samples(16, seed).tensors for seed in seeds), strict=True))
+    return pytest.approx(metric(inputs[:, 0], labels).item())
+
+
+def test_a_test_waits_for_the_data_of_all_machines(tmp_path, monkeypatch):
+    monkeypatch.setattr(roster, "BEAT_SECONDS", 0.5)
+
+    def script(machine):
+        module = Tested()
+        machine.trainer(max_epochs=1).fit(module, loader(seed=machine.number))
+        time.sleep(machine.number * 2 * roster.MISSED_BEATS * roster.BEAT_SECONDS)
+        tests = [machine.trainer().test(module, loader(16, seed + machine.number))[0] for seed in (1, 3)]
+        return tests, module.state_dict()
+
+    for outcome in hosted(script, tmp_path):
+        tests, weights = outcome.result
+        for found, seeds in zip(tests, [(1, 2), (3, 4)], strict=True):
+            assert found["val_loss"] == pytest.approx(loss_of(weights, seeds))
+            assert found["val_auroc"] == auroc_of(BinaryAUROC(thresholds=50), seeds)
+
+
+@pytest.mark.parametrize("other", ["has no test", "has other weights"])
+def test_a_test_of_one_machine_alone_ends_with_its_own_score(tmp_path, monkeypatch, other):
+    monkeypatch.setattr(roster, "BEAT_SECONDS", 0.5)
+
+    def script(machine):
+        module = Tested()
+        trainer = machine.trainer(max_epochs=1)
+        trainer.fit(module, loader(seed=machine.number))
+        if machine.number:
+            if other == "has no test":
+                return None
+            nn.init.zeros_(module.head.weight)
+        return trainer.test(module, loader(16, machine.number))[0]["val_loss"], module.state_dict()
+
+    score, weights = hosted(script, tmp_path)[0].result
+    assert score == pytest.approx(loss_of(weights, seeds=(0,)))
+
+
+def with_exact_auroc(machine, data_differ=True, sends=False, **options):
+    auroc = BinaryAUROC()
+    if sends:
+        auroc.dopt_sends_samples = True
+    machine.trainer(max_epochs=2, **options).fit(Tested(auroc), loader(), loader(16, 1 + machine.number * data_differ))
+
+
+def has_predictions(folder, seed):
+    predictions = samples(16, seed).tensors[0][:, 0].contiguous().numpy().tobytes()
+    return any(predictions in path.read_bytes() for path in folder.glob("objects/metrics/**/*") if path.is_file())
+
+
+@pytest.mark.parametrize("sanity_steps", [2, 0])
+def test_a_machine_that_would_send_predictions_is_refused(tmp_path, sanity_steps):
+    host, other = hosted(
+        lambda machine: with_exact_auroc(machine, num_sanity_val_steps=sanity_steps), tmp_path, check=False
+    )
+    assert (host.status, other.status) == (0, 1)
+    assert "RefusalError: the metric 'auroc'" in other.said
+    assert len(other.batches) <= (1 if sanity_steps else 8)
+    assert host.validations[-1].metrics["val_auroc"] == auroc_of(BinaryAUROC(), seeds=(1,))
+    assert not has_predictions(tmp_path, 1)
+    assert not has_predictions(tmp_path, 2)
+
+
+@pytest.mark.parametrize("sends", [False, True], ids=["equal data", "with consent"])
+def test_an_exact_auroc_that_needs_no_refusal(tmp_path, sends):
+    for outcome in hosted(lambda machine: with_exact_auroc(machine, data_differ=sends, sends=sends), tmp_path):
+        assert outcome.validations[-1].metrics["val_auroc"] == auroc_of(BinaryAUROC(), (1, 2) if sends else (1,))
+    assert has_predictions(tmp_path, 1) == sends
 
 
 def test_a_copied_checkpoint_has_the_states_of_callbacks(tmp_path):

@@ -12,7 +12,7 @@ from lightning_dopt.sites.fragments import FlatFragment, StoredPiece
 from lightning_dopt_command.store.log import Offer, Record, at
 
 if TYPE_CHECKING:
-    from lightning_dopt.sites.own_copy import Saved
+    from lightning_dopt.sites.own_copy import OwnCopy, Saved
     from lightning_dopt.sites.results import Result
     from lightning_dopt.sites.site import Site
     from lightning_dopt.sites.start import Start
@@ -79,8 +79,8 @@ class SiteFeature:
     async def finish(self) -> None:
         """Act after the last round, before the site says goodbye."""
 
-    async def keep(self, record: Record, reads_module: bool) -> Record:
-        """Add to this machine's own copy of the run, and return the record of that copy."""
+    async def keep(self, record: Record, copy: OwnCopy | None) -> Record:
+        """Return the record for this machine's own copy of the run. Add to the ``copy``, if it may read the module."""
         return record
 
     def state_dict(self) -> dict[str, Any] | None:

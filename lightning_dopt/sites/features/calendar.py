@@ -15,7 +15,7 @@ from typing_extensions import override
 from lightning_dopt.sites.features import gathering
 from lightning_dopt.sites.features.base import SiteFeature
 from lightning_dopt.sites.fragments import FlatFragment
-from lightning_dopt.sites.own_copy import Saved
+from lightning_dopt.sites.own_copy import OwnCopy, Saved
 from lightning_dopt.sites.start import Start
 from lightning_dopt_command.store.calendar import ON_REQUEST, Calendar, LoopReport
 from lightning_dopt_command.store.log import Offer, Record
@@ -170,5 +170,5 @@ class SiteCalendar(SiteFeature):
             )
 
     @override
-    async def keep(self, record: Record, reads_module: bool) -> Record:
+    async def keep(self, record: Record, copy: OwnCopy | None) -> Record:
         return replace(record, calendar=self.calendar)

@@ -18,7 +18,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.sites import snapshots, states, trees
 from lightning_dopt.sites.features.base import SiteFeature
 from lightning_dopt.sites.joining import polled
-from lightning_dopt.sites.own_copy import Saved
+from lightning_dopt.sites.own_copy import OwnCopy, Saved
 from lightning_dopt.sites.patience import SilentStoreError
 from lightning_dopt.sites.snapshots import Blob
 from lightning_dopt.sites.start import Start
@@ -34,8 +34,6 @@ SLOWER = 1.5
 """A site that is slower than the fastest by this factor is not the keeper: its moving averages miss the steps that it skips."""
 KEEPER_SECONDS = 15.0
 """The head start of the keeper for the last state, besides the time of its upload."""
-ABSENT_SHARE = 0.1
-"""A site that has skipped a larger share of the run's steps may have missed the evaluation with the best score."""
 CONSTANTS_SECONDS = 120.0
 """Time without a new part of the constants, after which a joining site stops waiting for them."""
 
@@ -279,10 +277,9 @@ class Untrained(SiteFeature):
     # ------------------------------------------------------------------ end
 
     @override
-    async def keep(self, record: Record, reads_module: bool) -> Record:
-        site = self.site
-        if self._is_shared and reads_module and site.keeper.copy is not None:
-            await site.keeper.copy.save_state(site.step, site.member.site, await self.changed())
+    async def keep(self, record: Record, copy: OwnCopy | None) -> Record:
+        if self._is_shared and copy is not None:
+            await copy.save_state(self.site.step, self.site.member.site, await self.changed())
         return record
 
     @override
@@ -300,7 +297,7 @@ class Untrained(SiteFeature):
     async def agree_on(self, name: str, own: Mapping[str, Tensor], is_best: bool = False) -> None:
         """After the run's last round, give these tensors the values that all sites end with; see :mod:`..states`.
 
-        If ``own`` is the best model that this site has seen, sites that have seen the whole run go first.
+        If ``own`` is this site's best model, the sites have settled by their scores which goes first.
         """
         site = self.site
         if not (self._is_shared and site.head.last and site.mode.is_online):
@@ -331,17 +328,10 @@ class Untrained(SiteFeature):
         async def look() -> bool | None:
             return await states.exists(client, head.step, name) or None
 
-        wait = self._head_start(blob.size)
-        if is_best and member.options.closer is None and self.site.skipped > ABSENT_SHARE * head.step:
-            wait += self._wait_for_whole_runs(blob.size)
+        wait = 0.0 if is_best and member.rules.store_decides else self._head_start(blob.size)
         if not await polled(client, look, "the last weights of another machine", wait):
             await states.write(client, head.step, member.site, name, blob, alone=member.options.closer is not None)
         return await states.read(client, head.step, name, known=[blob.digest])
-
-    def _wait_for_whole_runs(self, nbytes: int) -> float:
-        """Return the seconds in which another site can wait for the keeper, and then upload its own state."""
-        uploads = [offer.upload for offer in self.site.head.on_time.values() if offer.upload]
-        return 2 * (KEEPER_SECONDS + (2 * nbytes / min(uploads) if uploads else 0.0))
 
     def _head_start(self, nbytes: int) -> float:
         keeper = keeper_of(self.site.head)

@@ -283,6 +283,11 @@ class SiteTensors:
         self.after_write(self.buffers)
         return written
 
+    def swapped_in(self) -> list[int]:
+        """Return the digests of this rank's weights if the user's code has replaced the shown ones; else nothing."""
+        now = self._digests()
+        return [] if now == self._shown else now
+
     @property
     def is_swapped(self) -> bool:
         """Whether the user's code has written over the shown weights, and training has not continued since."""

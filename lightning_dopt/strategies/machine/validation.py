@@ -1,42 +1,40 @@
-"""Choose the weights that a site validates: the run's model, or its own."""
+"""Name the weights that a machine validates, and keep a repeated result from counting as a plateau."""
 
 from __future__ import annotations
 
-from lightning_dopt.lightning import rank_zero_warn
-from lightning_dopt.sites.options import OWNER
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+from lightning_dopt._utils.patch import patch
 
 
-class ValidationChoice:
-    """Chooses the run's model, until a validation would repeat the result of the one before.
-
-    Callbacks would take that for a plateau, and stop the run or lower its learning rate. So the site's own weights are validated
-    from then on. It never changes back, since results of the two could not be compared.
-    """
+class Validations:
+    """Follows the validations of a fit, on every rank. The run's model moves only in rounds, so two may see the same."""
 
     def __init__(self) -> None:
-        self.takes_own = False
-        """Whether validation has turned out to be more frequent than rounds."""
-        self.own_validated_at = -1
-        """The step at which the site's own weights were validated, unless a sync has changed them since."""
-        self._model_id = ""
-        self._validated_id = ""
-        self._validated_at = -1
+        self.model = ""
+        """Names the weights of the present or the last validation, alike on all machines that have them."""
+        self.step = -1
+        self.datasets = 0
+        """The number of datasets that it has covered; 0 if that is not known."""
+        self.is_hidden = False
+        """Whether no monitor may count it."""
+        self._seen: dict[int, tuple[str, int]] = {}
 
-    def synced(self, model_id: str) -> None:
-        """Note the :attr:`~lightning_dopt.sites.modes.Mode.model_id` after a sync."""
-        self._model_id = model_id
-        self.own_validated_at = -1
+    def count_once(self, stack: ExitStack, kind: type, method: str, applies: Callable[[Any], bool]) -> None:
+        """Until the stack is closed, skip a method of the monitors of a class if a validation has only repeated their last.
 
-    def begin(self, step: int) -> None:
-        """Note a validation, and set :attr:`takes_own` for it."""
-        would_repeat = self._validated_id == self._model_id and self._validated_at != step
-        if would_repeat and not self.takes_own:
-            self.takes_own = True
-            rank_zero_warn(
-                f"{OWNER}: validation is more frequent than rounds, so from now on it uses this machine's own weights instead "
-                "of the run's model, and so do the checkpoints that follow it"
-            )
-        self._validated_id = self._model_id
-        self._validated_at = step
-        if self.takes_own:
-            self.own_validated_at = step
+        The class is patched, since the attributes of a scheduler go into its checkpoints.
+        """
+        original = getattr(kind, method)
+
+        def once(monitor: Any, *args: Any, **kwargs: Any) -> Any:
+            model, step = self._seen.get(id(monitor), ("", -1))
+            self._seen[id(monitor)] = self.model, self.step
+            is_repeated = model == self.model and step != self.step
+            if (is_repeated or self.is_hidden) and applies(monitor):
+                return None
+            return original(monitor, *args, **kwargs)
+
+        stack.callback(patch(kind, **{method: once}))

@@ -11,7 +11,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_dopt.checkpoints.rank_store import warns_on_error
-from lightning_dopt.lightning import Callback, ModelCheckpoint, Trainer, _private, move_data_to_device, rank_zero_warn
+from lightning_dopt.lightning import Callback, ModelCheckpoint, Trainer, _private, move_data_to_device
 from lightning_dopt.strategies.restarts.damaged import is_damaged
 from lightning_dopt_command import atomic
 from lightning_dopt_command.system.files import to_disk
@@ -65,14 +65,10 @@ class BestScores(Callback):
         self.write_if_changed(trainer)
 
     def save_if_missed(self, trainer: Trainer) -> None:
-        """Save the last model on a machine that has missed the whole fit, so that ``ckpt_path="best"`` works. Collective."""
-        if self._has_trained:
-            return
+        """Save the last model on a machine that has missed the whole fit, for callbacks without a monitor. Collective."""
         for saver in _savers(trainer):
-            has_score = saver.monitor is None or saver.monitor in trainer.callback_metrics
-            if saver.save_top_k and has_score and not saver.best_model_path:
+            if not self._has_trained and saver.save_top_k and saver.monitor is None and not saver.best_model_path:
                 _private.save_if_best(trainer, saver)
-                rank_zero_warn("this machine has missed the fit, so its best_model_path holds the run's last model")
 
     def end(self, trainer: Trainer) -> None:
         """Write the state at the end of a fit. Scripts read the metrics of a finished one, as the score of a fold."""

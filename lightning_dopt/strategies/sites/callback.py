@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import Any
 
 from torch import Tensor
+from torchmetrics import Metric
 from typing_extensions import override
 
-from lightning_dopt.lightning import Callback, LightningModule, Trainer, rank_zero_info
+from lightning_dopt.lightning import Callback, EarlyStopping, LightningModule, Trainer, rank_zero_info
 from lightning_dopt.lightning._private import unwrap_optimizer
 from lightning_dopt.strategies.base import log_rows
 from lightning_dopt.strategies.base.losses import validation_loss
@@ -17,6 +19,7 @@ from lightning_dopt.strategies.machine.features.metrics import MetricSharing
 from lightning_dopt.strategies.machine.features.reporter import StatusReports, add_validation
 from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt.strategies.sites.epochs import HostedLoop
+from lightning_dopt.strategies.sites.metrics import _private, merging
 from lightning_dopt.strategies.sites.metrics.shared import SharedMetrics
 
 
@@ -34,21 +37,50 @@ class RoundsCallback(Callback):
         self._metrics: SharedMetrics | None = None
         self._has_started = False
         self._logged: dict[str, float] = {}
+        self._sanity_check = ExitStack()
+        self._staying = ""
+        """The name of a metric that the sanity check has computed, and that must stay on this machine."""
+        self._has_noted_model = False
 
     def _shared_metrics(self, trainer: Trainer) -> SharedMetrics | None:
         """Start to share metrics at the first call. The run is joined only after all ``on_train_start``. Collective."""
         if not self._has_started and self.rounds.features:
             self._has_started = True
+            self._count_scores_once(trainer)
             if (sharing := self.rounds.feature(MetricSharing)) is not None:
                 self._metrics = SharedMetrics(trainer, sharing)
+                if self._staying:
+                    self._metrics.refuse_early(self._staying)
             elif self.rounds.rules.has_launcher:
                 rank_zero_info("With closer=..., metrics and the best checkpoint cover this machine only")
         return self._metrics
 
-    def _close_metrics(self) -> None:
+    def _count_scores_once(self, trainer: Trainer) -> None:
+        def is_of_validation(name: str | None) -> bool:
+            return name is None or name not in _private.logged_in_training(trainer, {name})
+
+        def follows_validation(scheduler: Any) -> bool:
+            return any(c.scheduler is scheduler and is_of_validation(c.monitor) for c in trainer.lr_scheduler_configs)
+
+        self.rounds.follows_validation = follows_validation
+        self.rounds.count_once(
+            EarlyStopping, _private.STOPPING_CHECK, lambda stopper: is_of_validation(stopper.monitor)
+        )
+
+    def _watch_sanity_check(self, trainer: Trainer) -> None:
+        def note(metric: Metric) -> bool:
+            if not _private.is_between_batches(trainer) and merging.must_stay(trainer, metric):
+                self._staying = merging.name_of(trainer, metric)
+            return False
+
+        _private.replace_sync(self._sanity_check, note)
+        _private.after_validation(self._sanity_check, trainer, self._sanity_check.close)
+
+    def _close_metrics(self, may_test: bool) -> None:
+        self._sanity_check.close()
         metrics, self._metrics = self._metrics, None
         if metrics is not None:
-            metrics.close()
+            metrics.close(may_test)
 
     @override
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
@@ -101,15 +133,25 @@ class RoundsCallback(Callback):
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Validate the run's model; the strategy restores this site's weights after all callbacks."""
         self.rounds.before_validation()
-        if not trainer.sanity_checking and (metrics := self._shared_metrics(trainer)):
+        self._has_noted_model = False
+        if trainer.sanity_checking:
+            self._watch_sanity_check(trainer)
+        elif metrics := self._shared_metrics(trainer):
             metrics.begin_validation()
+
+    @override
+    def on_validation_batch_start(self, *_: Any, **__: Any) -> None:
+        """Name the validated weights, once all callbacks have had their turn to swap in others."""
+        if not self._has_noted_model:
+            self._has_noted_model = True
+            self.rounds.note_validated_model()
 
     @override
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Agree on the best checkpoint, and let the last reading have a validation that the module runs after this hook."""
         if metrics := self._shared_metrics(trainer):
             metrics.finish()
-        self._close_metrics()
+        self._close_metrics(may_test=True)
         before = validation_loss(trainer.callback_metrics)
 
         def report() -> None:
@@ -133,4 +175,4 @@ class RoundsCallback(Callback):
     @override
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         """Let no other machine wait for this one's metrics."""
-        self._close_metrics()
+        self._close_metrics(may_test=False)

@@ -30,23 +30,28 @@ class Decisions:
         self.step = 0
         """The step of the validation or the end of an epoch that it follows."""
 
-    def note(self, step: int) -> None:
-        """Read the state after a validation or the end of an epoch."""
+    def note(self, step: int, datasets: int) -> None:
+        """Read the state after a validation or the end of an epoch. Its scores cover so many datasets."""
         state = {
             "plateaus": [_state_of(scheduler) for scheduler in self._plateaus()],
             "stoppers": [[stopper.wait_count, float(stopper.best_score)] for stopper in self._stoppers()],
             "positions": [scheduler.last_epoch for scheduler in self._manual()],
         }
-        self.text = json.dumps(state) if any(state.values()) else ""
+        self.text = json.dumps(state | {"datasets": datasets}) if any(state.values()) else ""
         self.step = step
 
-    def adopt(self, calendar: Calendar, step: int, has_same_schedule: bool) -> None:
-        """Take the run's state, unless it is older than this machine's, or of a step that this machine has yet to reach."""
+    def adopt(self, calendar: Calendar, step: int, has_same_schedule: bool, datasets: int) -> None:
+        """Take the run's state, unless it is older than this machine's, or of a step that this machine has yet to reach.
+
+        Scores on other ``datasets`` than those of this machine are not taken either.
+        """
         if not self.step <= calendar.decided_at <= step or calendar.decisions in ("", self.text):
+            return
+        state = json.loads(calendar.decisions)
+        if datasets and state.get("datasets", 0) not in (0, datasets):
             return
         self.text = calendar.decisions
         self.step = calendar.decided_at
-        state = json.loads(self.text)
         for scheduler, saved in zip(self._plateaus(), state["plateaus"], strict=False):
             for group, lr in zip(scheduler.optimizer.param_groups, saved.pop("lrs"), strict=False):
                 group["lr"] = lr

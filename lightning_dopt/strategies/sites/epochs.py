@@ -467,13 +467,13 @@ class HostedLoop(TrainerLoop):
         self._schedulers.after_manual_batch(batches, is_at_edge=self._ends_epoch or self._batches.current.ready == 1)
 
     def _agree_on_decisions(self) -> None:
+        datasets = self._rounds.validations.datasets
         if self._decided_at is not None:
-            self._decisions.note(self._decided_at)
+            self._decisions.note(self._decided_at, datasets)
             self._decided_at = None
         if self._is_shared:
-            self._decisions.adopt(
-                self._calendar, self._validated_until, self._schedulers.hash == self._calendar.script.schedule
-            )
+            has_same_schedule = self._schedulers.hash == self._calendar.script.schedule
+            self._decisions.adopt(self._calendar, self._validated_until, has_same_schedule, datasets)
 
     # ------------------------------------------------------------------ validations and the end
 

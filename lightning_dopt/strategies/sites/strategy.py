@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Callable, Coroutine, Mapping
+from contextlib import ExitStack
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -52,7 +53,7 @@ from lightning_dopt.strategies.sharded import ShardedStrategy
 from lightning_dopt.strategies.sites import trials
 from lightning_dopt.strategies.sites.callback import RoundsCallback
 from lightning_dopt.strategies.sites.epochs import HostedLoop
-from lightning_dopt.strategies.sites.metrics.notices import say_own_data_only
+from lightning_dopt.strategies.sites.metrics.later import share_evaluation
 from lightning_dopt.strategies.sites.restart import SiteRestart
 from lightning_dopt_command.store import series
 from lightning_dopt_command.store.log import SECRET
@@ -180,6 +181,7 @@ class AtSite(BaseStrategy):
         self._has_tuned = False
         self._restart: SiteRestart | None = None
         self._is_in_round = False
+        self._evaluation_patches = ExitStack()
         of_lightning = {
             "accelerator": accelerator,
             "parallel_devices": parallel_devices,
@@ -208,7 +210,6 @@ class AtSite(BaseStrategy):
         super().setup_environment()
         trainer = self._trainer
         if trainer.state.fn != TrainerFn.FITTING:
-            say_own_data_only(trainer)
             return
         _refuse_pruning(trainer)
         self._has_tuned = False
@@ -380,6 +381,19 @@ class AtSite(BaseStrategy):
         return self.world_size == 1 or not self.interrupted
 
     @override
+    def on_validation_start(self) -> None:
+        """Let ``trainer.validate`` cover the data of all machines."""
+        super().on_validation_start()
+        if self._trainer.state.fn == TrainerFn.VALIDATING:
+            share_evaluation(self._trainer, self._evaluation_patches)
+
+    @override
+    def on_test_start(self) -> None:
+        """Let ``trainer.test`` cover the data of all machines."""
+        super().on_test_start()
+        share_evaluation(self._trainer, self._evaluation_patches)
+
+    @override
     def on_validation_end(self) -> None:
         """Continue with the site's own weights."""
         super().on_validation_end()
@@ -469,6 +483,7 @@ class AtSite(BaseStrategy):
     @override
     def teardown(self) -> None:
         """Say goodbye if training was interrupted, and release the store."""
+        self._evaluation_patches.close()
         rounds, self._rounds = self._rounds, None
         callback, self._callback = self._callback, None
         if callback is not None:

@@ -7,7 +7,7 @@ from typing import Any, TypedDict
 
 from lightning_dopt.sites import snapshots, trees
 from lightning_dopt.sites.features.metrics.roster import Roster
-from lightning_dopt_command.store.log import at, to_json
+from lightning_dopt_command.store.log import at, step_of, to_json
 
 SCORES, CLAIMS, BEST = "metrics/scores", "metrics/claims", "metrics/best"
 
@@ -22,8 +22,6 @@ class Candidate(TypedDict):
     """The score, with the sign by which less is better."""
     datasets: int
     """The number of datasets that the score covers. Scores on fewer are not comparable, and lose."""
-    borrowed: bool
-    """Whether another machine has measured the score, on other weights."""
     hashes: dict[str, str]
     """The hashes of its tensors by name; empty if they cannot be read."""
 
@@ -42,10 +40,10 @@ class Choice(TypedDict):
     """The best checkpoint of the run."""
 
     best: Candidate
-    receivers: list[int]
-    """The machines that download it."""
+    is_wanted: bool
+    """Whether one of the present machines lacks it."""
     names: list[str]
-    """The tensors that they need."""
+    """The tensors that a module may lack."""
 
 
 def quality(candidate: Candidate) -> tuple[int, float]:
@@ -59,7 +57,7 @@ def is_same(own: Candidate | None, best: Candidate) -> bool:
         return False
     if own["hashes"] and best["hashes"]:
         return own["hashes"] == best["hashes"]
-    return quality(own) == quality(best) and (own == best or not own["borrowed"])
+    return quality(own) == quality(best)
 
 
 class BestExchange:
@@ -72,7 +70,8 @@ class BestExchange:
     def __init__(self, roster: Roster) -> None:
         self.roster = roster
         self.client = roster.client
-        self._claims: dict[int, Claim] = {}
+        self.claims: dict[int, Claim] = {}
+        """The claims of the machines that end together."""
         self._step = 0
 
     async def withdraw(self) -> None:
@@ -84,11 +83,16 @@ class BestExchange:
         await self.client.write(f"{SCORES}/{self.roster.number}", to_json(candidates))
 
     async def best_of_absent(self, callback: str) -> Candidate | None:
-        """Return the best checkpoint of the other machines that have made no claim."""
+        """Return the best checkpoint of the other machines that have made no claim, unless it knows only their data."""
+        profiles = self.roster.profiles
+        own = profiles.get(self.roster.number)
         found = []
         for machine, candidates in (await self._read_all(SCORES)).items():
-            if machine not in (self.roster.number, *self._claims) and candidates.get(callback):
-                found.append(candidates[callback])
+            candidate = candidates.get(callback)
+            has_same_data = own is not None and machine in profiles and profiles[machine].data == own.data
+            is_absent = machine not in (self.roster.number, *self.claims)
+            if candidate and is_absent and (has_same_data or candidate["datasets"] > 1):
+                found.append(candidate)
         return min(found, key=quality, default=None)
 
     async def claim(self, own: Claim) -> None:
@@ -99,34 +103,35 @@ class BestExchange:
 
         self._step = own["step"]
         await self.client.write(f"{CLAIMS}/{self.roster.number}", to_json(own))
-        await self.roster.wait_for("the best score", missing, self.client.timeout)
+        await self.roster.wait_for("the best score", missing)
         claims = await self._read_all(CLAIMS)
-        self._claims = {machine: claim for machine, claim in claims.items() if claim["step"] == self._step}
+        self.claims = {machine: claim for machine, claim in claims.items() if claim["step"] == self._step}
 
     async def choose(self, callback: str) -> Choice | None:
         """Return the choice that all machines get; ``None`` if none has a checkpoint."""
-        claims = {machine: claim for machine, claim in self._claims.items() if callback in claim["candidates"]}
-        candidates = list(filter(None, (claim["candidates"][callback] for claim in claims.values())))
+        claims = [claim for claim in self.claims.values() if callback in claim["candidates"]]
+        candidates = list(filter(None, (claim["candidates"][callback] for claim in claims)))
+        path = at(BEST, self._step, callback, "choice")
         if not candidates:
-            return None
-        best = min(candidates, key=lambda one: (quality(one), one["borrowed"], not one["hashes"], one["machine"]))
-        receivers = []
-        names = set()
-        for machine, claim in claims.items():
-            if best["hashes"] and claim["hashes"] and not is_same(claim["candidates"][callback], best):
-                receivers.append(machine)
-                names |= {name for name, value in best["hashes"].items() if claim["hashes"].get(name) != value}
-        choice = Choice(best=best, receivers=receivers, names=sorted(names))
-        return json.loads(await self.client.decide(at(BEST, self._step, callback, "choice"), to_json(choice)))
+            return json.loads(await self.client.read(path) or b"null")
+        best = min(candidates, key=lambda one: (quality(one), not one["hashes"], one["machine"]))
+        claims = [claim for claim in claims if claim["hashes"]]
+        names = [name for name, value in best["hashes"].items() if any(c["hashes"].get(name) != value for c in claims)]
+        is_wanted = not all(is_same(claim["candidates"][callback], best) for claim in claims)
+        choice = Choice(best=best, is_wanted=is_wanted, names=sorted(names))
+        return json.loads(await self.client.decide(path, to_json(choice)))
 
     async def send(self, callback: str, content: Any) -> None:
-        """Upload the content of the chosen checkpoint."""
+        """Upload the content of the chosen checkpoint, and delete those of the run's earlier ends."""
         folder = at(BEST, self._step, callback)
+        await self.client.delete(
+            [f"{BEST}/{name}" for name in await self.roster.names(BEST) if step_of(name) != self._step]
+        )
         blob = snapshots.Blob.of(trees.stream(content), self.client.warn)
         await snapshots.write_blobs(self.client, f"{folder}/index", f"{folder}/parts", [blob])
 
     async def receive(self, callback: str, choice: Choice) -> Any:
-        """Download the content of the chosen checkpoint; ``None`` if its machine has gone. The last receiver deletes it."""
+        """Download the content of the chosen checkpoint; ``None`` if its machine has gone without sending it."""
         folder = at(BEST, self._step, callback)
 
         async def missing() -> set[int]:
@@ -134,17 +139,12 @@ class BestExchange:
                 return set()
             return {choice["best"]["machine"]}
 
-        await self.roster.wait_for("the best checkpoint", missing, self.client.timeout)
+        await self.roster.wait_for("the best checkpoint", missing)
         if await missing():
             return None
         async with snapshots.downloaded(self.client, f"{folder}/index") as (file,):
             assert file is not None
-            content = trees.read(file)
-        await self.client.write(f"{folder}/received/{self.roster.number}", b"")
-        names = await self.roster.names(folder)
-        if all(f"received/{machine}" in names for machine in choice["receivers"]):
-            await self.client.delete([f"{folder}/{name}" for name in names if name != "choice"])
-        return content
+            return trees.read(file)
 
     async def _read_all(self, folder: str) -> dict[int, Any]:
         found = {}

@@ -140,7 +140,7 @@ class Reporter:
         self.counts = readings.Reading(site.options.name, site.member.site, device=devices, step=site.step)
         """The counts as of the last sync. Only the thread that trains replaces them."""
         self._skipped_before = site.skipped
-        self._idleness = readings.Idleness()
+        self.idleness = readings.Idleness()
         self._losses = readings.LossSum()
         self._samples = self._weight = 0.0
         self._began = time.perf_counter()
@@ -231,8 +231,8 @@ class Reporter:
         """Return the state of this machine. This thread outlives a step that hangs, so only steps show progress."""
         # The first step may compile the model, and hooks after the last one may save or test it.
         has_long_task = self._validates() or not self._steps or self._site.ended
-        self._idleness.observe(self._every, self._steps, self.waits, has_long_task)
-        if self._idleness.is_hung:
+        self.idleness.observe(self._every, self._steps, self.waits, has_long_task)
+        if self.idleness.is_hung:
             return readings.HUNG
         if not self._site.mode.is_online:
             return readings.ALONE
@@ -250,7 +250,7 @@ class Reporter:
     def _take_reading(self, state: str, counts: readings.Reading | None = None) -> None:
         site = self._site
         now: dict[str, Any] = {"step": site.step, "last_step": site.last_step, "sync_every": site.history.round.period}
-        now |= {"steps": self._steps, "idle": self._idleness.seconds}
+        now |= {"steps": self._steps, "idle": self.idleness.seconds}
         if (verdict := self.verdict) is not None:
             now |= {"coverage": verdict.coverage, "same_batches": verdict.same_batches, "leaked": verdict.leaked}
             now |= {"last_learning_rate": verdict.learning_rate, "unequal_tensors": verdict.unequal}

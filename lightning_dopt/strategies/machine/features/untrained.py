@@ -49,8 +49,6 @@ class ModuleUntrained:
         self._at_start = {name: present[name] for name in self._names}
         self._nbytes = assigned.nbytes + sum(local(present[name]).nbytes for name in self._names)
 
-        self.has_averages = any(map(original_name, self._names))
-
         self.hashes = dict(frozen.loaded)
         buffers = [name for name in self._names if name not in frozen.names and original_name(name) is None]
         for name in buffers:

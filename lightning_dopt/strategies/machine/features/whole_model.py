@@ -45,7 +45,6 @@ class WholeModel(Feature):
         self._leader = rounds.leader
         self._tensors = rounds.tensors
         self._run = rounds.run
-        self._has_hooks = isinstance(rounds.loop, TrainerLoop)
         self.untrained = ModuleUntrained(rounds.leader, rounds.frozen, rounds.assigned, rounds.unstepped, saved)
         self.unfrozen = UnfrozenWeights(self._tensors, rounds.unstepped.weights)
         self.at_site = Untrained(self.untrained)
@@ -54,11 +53,6 @@ class WholeModel(Feature):
     @override
     def joined(self) -> None:
         """Begin to watch the weights. Callbacks have copied the module before it had the run's values."""
-        if self._leader.leads:
-            site = self.rounds.site
-            # Sites at a bucket may give the last model weights of their own.
-            wants_one_result = site.options.folder is not None or self.untrained.has_averages
-            site.shares_late_writes = wants_one_result and self._has_hooks
         self.follow_optimizers()
         self._reset_constant_averages()
 
@@ -158,10 +152,8 @@ class WholeModel(Feature):
         """Agree on the weights that hooks have written since the last round, and store them for an export."""
 
         async def agree() -> None:
-            names = []
-            if all_have_written:
-                names = self._tensors.names
-            elif self.rounds.site.shares_late_writes:
+            names = self._tensors.names
+            if not all_have_written:
                 names = await self._leader.call(self.untrained.written_since_final)
             if names:
                 await self.at_site.agree_on(states.RESULT, await self._leader.read(names), is_best=all_have_written)

@@ -12,6 +12,9 @@ from torchmetrics import Metric
 
 from lightning_dopt._utils.patch import patched, wrap
 
+STOPPING_CHECK = "_run_early_stopping_check"
+"""The method in which ``EarlyStopping`` counts a score."""
+
 
 class Logged:
     """A value that a validation logs for the whole epoch."""
@@ -51,13 +54,13 @@ class Logged:
 
 def logged(trainer: Any) -> list[Logged]:
     """Return the values of the present validation loader, or those of the hooks after all loaders."""
-    results = trainer.fit_loop.epoch_loop.val_loop._results
+    results = trainer._evaluation_loop._results
     return [Logged(results, result) for _, result in results.valid_items() if result.meta.on_epoch]
 
 
 def loader_index(trainer: Any) -> int | None:
     """Return the index of the present validation loader; ``None`` if there is one loader, or after the last."""
-    return trainer.fit_loop.epoch_loop.val_loop._results.dataloader_idx
+    return trainer._evaluation_loop._results.dataloader_idx
 
 
 def is_between_batches(trainer: Any) -> bool:
@@ -87,7 +90,7 @@ def before_reduction(stack: ExitStack, trainer: Any, call: Callable[[], None]) -
 
     wrap(stack, trainer._logger_connector, "update_eval_epoch_metrics", always)
     wrap(stack, trainer._logger_connector, "on_epoch_end", always)
-    wrap(stack, trainer.fit_loop.epoch_loop.val_loop._results, "metrics", on_reading)
+    wrap(stack, trainer._evaluation_loop._results, "metrics", on_reading)
 
 
 def after_validation(stack: ExitStack, trainer: Any, call: Callable[[], None]) -> None:
@@ -98,7 +101,7 @@ def after_validation(stack: ExitStack, trainer: Any, call: Callable[[], None]) -
         call()
         return outputs
 
-    wrap(stack, trainer.fit_loop.epoch_loop.val_loop, "on_run_end", on_run_end)
+    wrap(stack, trainer._evaluation_loop, "on_run_end", on_run_end)
 
 
 def replace_sync(stack: ExitStack, sync: Callable[[Metric], bool]) -> None:
@@ -122,6 +125,11 @@ def replace_sync(stack: ExitStack, sync: Callable[[Metric], bool]) -> None:
 def reductions(metric: Metric) -> dict[str, Any]:
     """Return the function that merges each state of a metric, or ``None``, by the name of the state."""
     return metric._reductions
+
+
+def first_state(metric: Metric, name: str) -> Any:
+    """Return the value that a state of a metric has after a reset."""
+    return metric._defaults[name]
 
 
 def forget_result(metric: Metric) -> None:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
@@ -27,6 +27,7 @@ from lightning_dopt.sites.features.metrics.best import BestExchange, Candidate, 
 from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.machine.tensors import is_sharded
 from lightning_dopt.strategies.sites.metrics.merging import can_be_sent
+from lightning_dopt.strategies.sites.metrics.monitors import KeptScores
 
 _OF_THE_MACHINE = (
     "callbacks",
@@ -39,6 +40,9 @@ _OF_THE_MACHINE = (
     replica_files.KEY,
 )
 """The entries of a checkpoint that are not sent. The others may belong to the model, as averaged weights do."""
+Adopted: TypeAlias = tuple[str, float | None]
+"""The path and the score of a best checkpoint."""
+NO_BEST: Adopted = ("", None)
 
 
 class BestCheckpoints:
@@ -55,10 +59,7 @@ class BestCheckpoints:
         for callback in trainer.callbacks:
             if isinstance(callback, ModelCheckpoint) and callback.monitor and callback.save_top_k:
                 self.savers[hashlib.sha256(callback.state_key.encode()).hexdigest()[:16]] = callback
-        self.borrowed: set[float] = set()
-        """The scores that another machine has measured on other weights."""
-        self.before_reset: dict[str, Candidate | None] = dict.fromkeys(self.savers)
-        """The best checkpoints on fewer data. They count if a callback has saved none since."""
+        self.kept = KeptScores()
         self._began = time.time()
         self._scores: list[Tensor | None] = [None] * len(self.savers)
         self._received: dict[str, dict[str, Any]] = {}
@@ -72,21 +73,20 @@ class BestCheckpoints:
         return any(old is not new for old, new in zip(before, self._scores, strict=True))
 
     def candidates(self, machine: int, datasets: int) -> dict[str, Candidate | None]:
-        """Describe the best checkpoint of each callback, without its hashes."""
-        found = dict(self.before_reset)
+        """Describe the best checkpoint of each callback, without its hashes. The last validation has covered ``datasets``."""
+        found: dict[str, Candidate | None] = {}
         for key, saver in self.savers.items():
-            if saver.best_model_score is None or not math.isfinite(saver.best_model_score):
-                continue
-            score = float(saver.best_model_score)
-            found[key] = Candidate(
-                machine=machine,
-                path=saver.best_model_path,
-                score=score,
-                cost=score if saver.mode == "min" else -score,
-                datasets=datasets,
-                borrowed=score in self.borrowed,
-                hashes={},
-            )
+            by_path = {}
+            for covered, state in [*self.kept.of(saver).items(), (datasets, vars(saver))]:
+                score = math.nan if state["best_model_score"] is None else float(state["best_model_score"])
+                path = state["best_model_path"]
+                if math.isfinite(score):
+                    cost = score if saver.mode == "min" else -score
+                    # Data that have left with their machine must not decide for the checkpoints of their time.
+                    by_path[path] = Candidate(
+                        machine=machine, path=path, score=score, cost=cost, datasets=min(covered, datasets), hashes={}
+                    )
+            found[key] = min(by_path.values(), key=quality, default=None)
         return found
 
     def module_state(self) -> dict[str, Any]:
@@ -103,61 +103,65 @@ class BestCheckpoints:
             candidate["hashes"] = _hashes(_read(candidate["path"]).get("state_dict", {}))
         return Claim(step=step, candidates=candidates, hashes=_hashes(self.module_state()))
 
-    async def agree(self, exchange: BestExchange, claim: Claim) -> dict[str, tuple[str, float]]:
-        """Choose with the other machines, and send or receive. Return the path and the score for :meth:`adopt`."""
-        await exchange.claim(claim)
-        machine = exchange.roster.number
+    async def agree(self, exchange: BestExchange, claim: Claim, has_ended: bool) -> dict[str, Adopted]:
+        """Choose with the other machines, and send or receive. Return the arguments for :meth:`adopt` by callback.
+
+        A machine that leaves before the run ``has_ended`` only compares its checkpoints with the published scores.
+        """
+        if has_ended:
+            await exchange.claim(claim)
         adopted = {}
         for key, own in claim["candidates"].items():
-            choice = await exchange.choose(key)
-            if choice is None:
-                await self.name_better(exchange, key, own)
-                continue
-            best = choice["best"]
-            if own is not None and is_same(own, best):
-                if best["machine"] == machine and choice["receivers"]:
-                    await exchange.send(
-                        key, await asyncio.to_thread(_content, self.trainer, own["path"], choice["names"])
-                    )
+            choice = await exchange.choose(key) if has_ended else None
+            best = own if choice is None else choice["best"]
+            absent = await exchange.best_of_absent(key)
+            if absent is not None and (best is None or _is_better(absent, best)):
+                adopted[key] = self._give_up(exchange, key, absent, own)
+            elif own is not None and best is not None and is_same(own, best):
                 adopted[key] = own["path"], best["score"]
-            elif machine in choice["receivers"] and await self._receive(exchange, key, choice):
-                adopted[key] = _free_path(self.savers[key], best["path"]), best["score"]
-            else:
-                self._name_holder(exchange, key, best)
-            await self.name_better(exchange, key, best)
+                # A host stores it in any case, for the machines that come after the end.
+                is_sent = choice is not None and (choice["is_wanted"] or exchange.roster.entry.hosts)
+                if choice and is_sent and best["hashes"] and best["machine"] == exchange.roster.number:
+                    content = await asyncio.to_thread(_content, self.trainer, own["path"], choice["names"])
+                    await exchange.send(key, content)
+            elif choice is not None and await self._receive(exchange, key, choice, claim):
+                adopted[key] = _free_path(self.savers[key], choice["best"]["path"]), choice["best"]["score"]
+            elif best is not None:
+                adopted[key] = self._give_up(exchange, key, best, own)
         return adopted
 
-    async def _receive(self, exchange: BestExchange, key: str, choice: Choice) -> bool:
-        content = await exchange.receive(key, choice)
+    async def _receive(self, exchange: BestExchange, key: str, choice: Choice, claim: Claim) -> bool:
+        best = choice["best"]
+        lacking = {name for name, value in best["hashes"].items() if claim["hashes"].get(name) != value}
+        can_take = best["hashes"] and claim["hashes"] and lacking <= set(choice["names"])
+        content = await exchange.receive(key, choice) if can_take else None
         if content is None:
             return False
-        best = choice["best"]
         tensors = self.module_state() | content["state_dict"]
         self._received[key] = content | {"state_dict": {name: tensors[name] for name in best["hashes"]}}
         holder = exchange.roster.name_of(best["machine"])
         exchange.client.say(f"copied the weights of the run's best checkpoint from machine {holder}")
         return True
 
-    async def name_better(self, exchange: BestExchange, key: str, known: Candidate | None) -> None:
-        """Warn if a machine that takes no part in the choice has a better checkpoint."""
-        absent = await exchange.best_of_absent(key)
-        if absent is not None and (known is None or quality(absent) < quality(known)):
-            self._name_holder(exchange, key, absent)
-
-    def _name_holder(self, exchange: BestExchange, key: str, best: Candidate) -> None:
+    def _give_up(self, exchange: BestExchange, key: str, best: Candidate, own: Candidate | None) -> Adopted:
         exchange.client.warn(
-            f"the run's best checkpoint ({self.savers[key].monitor} {best['score']:.4g}) could not be copied to "
-            f"best_model_path; machine {exchange.roster.name_of(best['machine'])} has it at {best['path']}"
+            f"the run's best checkpoint ({self.savers[key].monitor} {best['score']:.4g}) could not be copied, so "
+            f"best_model_path is empty; machine {exchange.roster.name_of(best['machine'])} has it at {best['path']}"
+            + (f", and this machine's best is {own['path']}" if own else "")
         )
+        return NO_BEST
 
     # ------------------------------------------------------------------ on all ranks
 
-    def adopt(self, key: str, path: str, score: float) -> None:
+    def adopt(self, key: str, path: str, score: float | None) -> None:
         """Make a checkpoint the best of a callback, and save it first if it was received. No file is deleted. Collective."""
         saver = self.savers[key]
         if self.trainer.strategy.broadcast(key in self._received):
             self._save(path, self._received.pop(key, {}))
         saver.best_model_path = path
+        if score is None:
+            saver.best_model_score = None
+            return
         if saver.best_model_score is None or float(saver.best_model_score) != score:
             saver.best_model_score = torch.tensor(score)
         saver.best_k_models[path] = saver.best_model_score
@@ -206,6 +210,11 @@ def copy_to_machines(trainer: Any) -> None:
             with warns_on_error(f"{saver.best_model_path} cannot be written"):
                 WholeFiles().save_checkpoint(separated(strategy.as_main_file(checkpoint)), saver.best_model_path)
     strategy.barrier()
+
+
+def _is_better(absent: Candidate, best: Candidate) -> bool:
+    """Compare by score, unless the absent machine's covers fewer data than the run has ended with."""
+    return absent["datasets"] >= best["datasets"] and absent["cost"] < best["cost"]
 
 
 def _read(own_path: str) -> dict[str, Any]:

@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import partial
+from functools import cache
 from typing import Any
 
 from torch import Tensor
 from torchmetrics import Metric
 
 from lightning_dopt._utils.patch import patched
-from lightning_dopt.lightning import LightningModule
+from lightning_dopt.checkpoints.resumable_loader import unwrapped
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.lightning import CombinedLoader, LightningModule, rank_zero_info, rank_zero_warn
 from lightning_dopt.sites import trees
-from lightning_dopt.sites.features.metrics.exchange import Merge, Merged, Part
+from lightning_dopt.sites.features.metrics.exchange import Merge, Merged, Others
 from lightning_dopt.strategies.base.losses import loss_name, scalar
 from lightning_dopt.strategies.sites.metrics import _private, sums
 from lightning_dopt.strategies.sites.metrics.monitors import monitored
 
 OF_THE_MACHINE = ("comm/", "consensus/", "merge/", "time/")
 """The package's own metrics, which describe a machine and not the validation data."""
+SENDS_SAMPLES = "dopt_sends_samples"
+"""The attribute by which a user lets the samples in a metric's states leave the machine."""
+
+say_once = cache(rank_zero_info)
 
 
 class MergedValidation:
@@ -30,33 +35,20 @@ class MergedValidation:
     Args:
         trainer: The Trainer.
         exchange: Runs :meth:`MetricExchange.merge` on rank 0. Collective.
-        data_differ: Whether other machines have other data. If not, only the logged values are made equal.
-        earlier: The :attr:`from_hooks` of earlier validations, by their numbers.
+        others: The other machines. If they have the same data, only the logged values are made equal.
     """
 
-    def __init__(
-        self,
-        trainer: Any,
-        exchange: Callable[[str, Any, Merge], Merged],
-        data_differ: bool,
-        earlier: dict[int, sums.Sums],
-    ) -> None:
+    def __init__(self, trainer: Any, exchange: Callable[[str, Any, Merge], Merged], others: Others) -> None:
         self.trainer = trainer
-        self.data_differ = data_differ
-        self.results: list[Merged] = []
+        self._others = others
+        self._results: list[Merged] = []
         self.values: dict[str, float] = {}
         """The merged values by name. The loss is always among them, for ``dopt status``."""
         self.shared: set[str] = set()
         """The names under which Lightning reports a merged value."""
-        self.local: set[str] = set()
+        self._local: set[str] = set()
         """The names of what covers this machine only."""
-        self.unknown: set[str] = set()
-        """The names that hooks have logged without ``sync_dist``, perhaps from merged torchmetrics."""
-        self._own_values: dict[str, float] = {}
-        self.from_hooks: sums.Sums = {}
-        """This machine's values that were not summed over batches."""
         self._exchange = exchange
-        self._earlier = earlier
         self._monitored = monitored(trainer)
         self._counts: Counter[str] = Counter()
         self._reported: dict[str, Tensor | None] = {}
@@ -66,27 +58,38 @@ class MergedValidation:
     def attach(self, stack: ExitStack) -> None:
         """Merge metrics until the stack is closed."""
         _private.before_reduction(stack, self.trainer, self._merge_logged)
-        if not self.data_differ:
+        if not self._others["have_other_data"]:
             return
         _private.replace_sync(stack, self._merge_states)
         gather = LightningModule.all_gather
 
         def all_gather(*args: Any, **kwargs: Any) -> Any:
-            self.local.add("the result of self.all_gather")
+            self._local.add("the result of self.all_gather")
             return gather(*args, **kwargs)
 
         stack.enter_context(patched(LightningModule, all_gather=all_gather))
 
-    def changed(self, tolerance: float) -> set[str]:
-        """Return the names with a merged value that differs from this machine's own by more than a relative tolerance."""
-        return {name for name, own in self._own_values.items() if abs(self.values[name] - own) > tolerance * abs(own)}
+    @property
+    def datasets(self) -> int:
+        """The number of datasets that all its merged values cover."""
+        return min((result["datasets"] for result in self._results), default=1)
+
+    def explain(self) -> None:
+        """Say what the validation has not covered."""
+        if self._others["have_other_data"] and self._local:
+            say_once(
+                f"The machines have different data, and these cover this machine only: {', '.join(sorted(self._local))}"
+            )
+        if missing := {name for result in self._results for name in result["missing"]}:
+            rank_zero_warn(
+                f"An evaluation lacks the data of machine {min(missing)}, which has other weights or is away"
+            )
 
     def _merge(self, label: str, value: Any, merge: Merge) -> Any:
         """Exchange a value under a key that is the same on all machines."""
         self._counts[label] += 1
-        key = hashlib.sha256(f"{label} {self._counts[label]}".encode()).hexdigest()[:16]
-        result = self._exchange(key, value, merge)
-        self.results.append({**result, "value": None})
+        result = self._exchange(f"{label} {self._counts[label]}", value, merge)
+        self._results.append({**result, "value": None})
         return result["value"]
 
     def _of_all_ranks(self, value: Any) -> list[Any]:
@@ -116,24 +119,18 @@ class MergedValidation:
         own = sums.added(self._of_all_ranks(own))
         stage = "loader" if any(logged.is_from_batches for logged in pending) else "hooks"
         label = f"{stage} {_private.loader_index(self.trainer)}"
-        merged = self._merge(label, own, partial(sums.added_parts, own_earlier=self._earlier))
+        merged = self._merge(label, own, sums.added)
         for logged in pending:
             name = logged.name
             if name in tensors and name in merged:
-                self._report(logged, own[name], sums.value_of(merged[name]), tensors[name])
-            elif name in tensors:
-                self.local.add(name)
+                self._report(logged, sums.value_of(merged[name]), tensors[name])
             self._reported[name] = logged.cached
 
-    def _report(self, logged: _private.Logged, own: sums.Sum, value: float, like: Tensor) -> None:
+    def _report(self, logged: _private.Logged, value: float, like: Tensor) -> None:
         self.values[logged.name] = value
-        if not logged.is_from_batches:
-            self.from_hooks[logged.name] = own
-        if not self._is_shared(logged):
-            return
-        logged.replace(value, like)
-        self.shared.update(logged.names)
-        self._own_values[logged.name] = sums.value_of(own)
+        if self._is_shared(logged):
+            logged.replace(value, like)
+            self.shared.update(logged.names)
 
     def _is_shared(self, logged: _private.Logged) -> bool:
         is_monitored = not self._monitored.isdisjoint(logged.names)
@@ -151,12 +148,9 @@ class MergedValidation:
                 continue
             if logged.name == loss and loss not in self._reported:
                 pending.append(logged)
-            if logged.name.startswith(OF_THE_MACHINE):
-                continue
-            if logged.is_from_batches or not self._has_merged_states:
-                self.local.add(logged.name)
-            else:
-                self.unknown.add(logged.name)
+            # A hook may have computed its value from merged torchmetrics.
+            if (logged.is_from_batches or not self._has_merged_states) and not logged.name.startswith(OF_THE_MACHINE):
+                self._local.add(logged.name)
         return pending
 
     # ------------------------------------------------------------------ torchmetrics
@@ -170,10 +164,11 @@ class MergedValidation:
         states = sums.states_of(metric)
         if not states:  # a wrapper, with other metrics inside
             return False
-        names = (name for name, module in self.trainer.lightning_module.named_modules() if module is metric)
-        name = next(names, type(metric).__name__)
-        if not self.trainer.strategy.reduce_boolean_decision(can_be_sent(states)):
-            self.local.add(name)
+        name = name_of(self.trainer, metric)
+        if must_stay(self.trainer, metric):
+            refuse_samples(name, self._others["first"])
+            self._local.add(name)
+            self._results.append(Merged(value=None, datasets=1, missing=[]))
             return False
         ranks = self._merge(f"{name} {sorted(states)}", self._of_all_ranks(states), _chained)
         sums.load_merged(metric, ranks)
@@ -181,8 +176,37 @@ class MergedValidation:
         return True
 
 
-def _chained(parts: list[Part]) -> list[Any]:
-    return [states for part in parts for states in part.value]
+def _chained(parts: list[Any]) -> list[Any]:
+    return [states for part in parts for states in part]
+
+
+def name_of(trainer: Any, metric: Metric) -> str:
+    """Return the name of a metric in the module, or else that of its class."""
+    names = (name for name, module in trainer.lightning_module.named_modules() if module is metric)
+    return next(names, type(metric).__name__)
+
+
+def must_stay(trainer: Any, metric: Metric) -> bool:
+    """Return whether the states of a metric may not or cannot leave this machine. Collective."""
+    is_private = sums.holds_samples(metric) and not getattr(metric, SENDS_SAMPLES, False)
+    return not trainer.strategy.reduce_boolean_decision(not is_private and can_be_sent(sums.states_of(metric)))
+
+
+def refuse_samples(metric: str, machine: str | None) -> None:
+    """Refuse a metric that must stay, if an earlier machine has other data. That one continues, so no newcomer ends a run."""
+    if machine:
+        raise RefusalError(
+            f"the metric {metric!r} keeps more than sums, such as predictions and labels, and would have to send them since "
+            f"machine {machine} has other data; on all machines give it thresholds=200 if it takes them, or "
+            f"sync_on_compute=False for each machine's own value, or set metric.{SENDS_SAMPLES} = True"
+        )
+
+
+def flattened(loaders: Any) -> list[Any]:
+    """Return the loaders of a Trainer as the user has made them."""
+    if loaders is None:
+        return []
+    return list(map(unwrapped, CombinedLoader(loaders).flattened))
 
 
 def can_be_sent(value: Any) -> bool:

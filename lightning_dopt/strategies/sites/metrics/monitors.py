@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
-from typing import Any
+from collections.abc import Collection, Iterator
+from typing import Any, TypeAlias
 
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lightning_dopt.lightning import EarlyStopping, ModelCheckpoint
+
+State: TypeAlias = dict[str, Any]
 
 _WORST = {"min": math.inf, "max": -math.inf}
 
@@ -20,25 +22,37 @@ def monitored(trainer: Any) -> set[str]:
     return {reader.monitor for reader in readers if isinstance(getattr(reader, "monitor", None), str)}
 
 
-def reset_best_scores(trainer: Any, names: Collection[str]) -> bool:
-    """Forget the earlier values of these metrics, and return whether there were any. No checkpoint is deleted."""
-    had_scores = False
+class KeptScores:
+    """Gives the monitors a state for each number of datasets, since only scores on the same data can be compared."""
+
+    def __init__(self) -> None:
+        self._states: dict[int, dict[int, State]] = {}
+
+    def of(self, monitor: Any) -> dict[int, State]:
+        """Return the states that a monitor does not have at present, by their datasets."""
+        return self._states.setdefault(id(monitor), {})
+
+    def switch(self, trainer: Any, names: Collection[str], before: int, now: int) -> None:
+        """Let the monitors of these metrics continue with their scores on ``now`` datasets. No checkpoint is deleted."""
+        for monitor, first in _first_states(trainer, names):
+            kept = self.of(monitor)
+            present = {name: getattr(monitor, name) for name in first}
+            # With a fixed file name, a later checkpoint has replaced the one that a kept state names.
+            for datasets, state in list(kept.items()):
+                if state.get("best_model_path") in present.get("best_k_models", ()):
+                    del kept[datasets]
+            kept[before] = present
+            vars(monitor).update(kept.pop(now, first))
+
+
+def _first_states(trainer: Any, names: Collection[str]) -> Iterator[tuple[Any, State]]:
     for callback in trainer.callbacks:
         if isinstance(callback, EarlyStopping) and callback.monitor in names:
-            had_scores |= math.isfinite(callback.best_score)
-            callback.best_score = torch.tensor(_WORST[callback.mode])
-            callback.wait_count = 0
+            yield callback, {"best_score": torch.tensor(_WORST[callback.mode]), "wait_count": 0}
         elif isinstance(callback, ModelCheckpoint) and callback.monitor in names:
-            had_scores |= bool(callback.best_k_models)
-            callback.best_k_models = {}
-            callback.best_model_score = None
-            callback.kth_best_model_path = ""
-            callback.kth_value = torch.tensor(_WORST[callback.mode])
+            best = {"best_k_models": {}, "best_model_path": "", "best_model_score": None}
+            yield callback, best | {"kth_best_model_path": "", "kth_value": torch.tensor(_WORST[callback.mode])}
     for config in trainer.lr_scheduler_configs:
-        scheduler = config.scheduler
         # With manual optimization a scheduler has no monitor.
-        if isinstance(scheduler, ReduceLROnPlateau) and config.monitor in (None, *names):
-            had_scores |= math.isfinite(scheduler.best)
-            scheduler.best = _WORST[scheduler.mode]
-            scheduler.num_bad_epochs = 0
-    return had_scores
+        if isinstance(config.scheduler, ReduceLROnPlateau) and config.monitor in (None, *names):
+            yield config.scheduler, {"best": _WORST[config.scheduler.mode], "num_bad_epochs": 0}

@@ -8,20 +8,17 @@ from collections.abc import Coroutine
 from contextlib import ExitStack
 from typing import Any
 
-from lightning_dopt.checkpoints.resumable_loader import unwrapped
-from lightning_dopt.lightning import CombinedLoader, rank_zero_warn, sized_len
-from lightning_dopt.sites.features.metrics.best import BestExchange
-from lightning_dopt.sites.features.metrics.exchange import LAST_SILENCE, Merge, Merged, MetricExchange
-from lightning_dopt.sites.features.metrics.roster import Profile, Roster
+from lightning_dopt.lightning import rank_zero_warn, sized_len
+from lightning_dopt.sites.features.metrics.exchange import LAST_SILENCE, Merge, Merged, Others
+from lightning_dopt.sites.features.metrics.roster import ENDING, Profile
+from lightning_dopt.sites.joining import polled
 from lightning_dopt.sites.patience import LONGEST_WAIT
-from lightning_dopt.strategies.base.losses import scalar
 from lightning_dopt.strategies.machine.features.metrics import MetricSharing
 from lightning_dopt.strategies.machine.features.self_check import SelfCheck
-from lightning_dopt.strategies.sites.metrics import _private, monitors
-from lightning_dopt.strategies.sites.metrics.best import BestCheckpoints
-from lightning_dopt.strategies.sites.metrics.merging import MergedValidation
-from lightning_dopt.strategies.sites.metrics.notices import Notices
-from lightning_dopt.strategies.sites.metrics.sums import Sums
+from lightning_dopt.strategies.sites.metrics import _private, merging
+from lightning_dopt.strategies.sites.metrics.best import NO_BEST, Adopted, BestCheckpoints
+from lightning_dopt.strategies.sites.metrics.merging import MergedValidation, flattened
+from lightning_dopt.strategies.sites.metrics.monitors import monitored
 
 
 class SharedMetrics:
@@ -32,11 +29,6 @@ class SharedMetrics:
         sharing: The feature of this machine's rounds.
     """
 
-    # On rank 0 only:
-    _roster: Roster
-    _exchange: MetricExchange
-    _best_exchange: BestExchange
-
     def __init__(self, trainer: Any, sharing: MetricSharing) -> None:
         self.trainer = trainer
         self.rounds = rounds = sharing.rounds
@@ -46,28 +38,32 @@ class SharedMetrics:
         self._best = BestCheckpoints(trainer)
         self._patches = ExitStack()
         self._validation: MergedValidation | None = None
-        self._number = 0
-        self._model = ""
-        self._from_hooks: dict[int, Sums] = {}
-        self._notices = Notices()
+        self._validations = rounds.validations
         self._data: str | None = None
         """The name of the validation data, once the other machines have been told."""
-        self._datasets: int = self._run(self._start)
-        """The number of datasets that the last validation has covered; 0 before the first."""
+        self._validations.datasets = self._run(sharing.open)
         # Lightning may load the validation data only for the first validation.
         if not trainer.enable_validation or (trainer.val_dataloaders is not None and _may_read_early(trainer)):
             self._announce()
 
-    async def _start(self) -> int:
-        self._sharing.open(first=lambda: self._best_exchange.withdraw())
-        self._roster = self._sharing.roster
-        self._exchange = self._sharing.exchange
-        self._best_exchange = BestExchange(self._roster)
-        return await self._roster.attempt(self._exchange.datasets_before(), LONGEST_WAIT) or 0
+    def refuse_early(self, metric: str) -> None:
+        """Refuse a metric that must stay on this machine now, if it is known already that the data differ."""
+
+        async def differs() -> str | None:
+            roster = self._sharing.roster
+            await roster.look()
+            return roster.differs() if {0, roster.number} <= roster.profiles.keys() else None
+
+        async def wait() -> str | None:
+            roster = self._sharing.roster
+            return await roster.attempt(polled(roster.client, differs, "the first machine", LONGEST_WAIT), LONGEST_WAIT)
+
+        if self._data is not None:
+            merging.refuse_samples(metric, self._run(wait))
 
     def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
         async def spawn() -> None:
-            self._roster.tasks.spawn(work)
+            self._sharing.roster.tasks.spawn(work)
 
         self.rounds.leader.run_alone(spawn())
 
@@ -75,133 +71,111 @@ class SharedMetrics:
         if self._data is not None:
             return
         loaders = self.rounds.loaders
-        names = [loaders.names.of_loader(loader) for loader in _flattened(self.trainer.val_dataloaders)]
+        names = [loaders.names.of_loader(loader) for loader in flattened(self.trainer.val_dataloaders)]
         self._data = loaders.names.joined(names, loaders.number) if names else ""
         if self._leads:
-            self._in_background(self._roster.announce(Profile(self.rounds.site.options.name, self._data)))
+            self._in_background(self._sharing.roster.announce(Profile(self.rounds.site.options.name, self._data)))
 
     def publish_scores(self) -> None:
         """Tell the other machines of a new best checkpoint."""
         if self._leads and self._best.have_changed():
-            candidates = self._best.candidates(self._roster.number, self._datasets)
-            self._in_background(self._best_exchange.publish(candidates))
+            candidates = self._best.candidates(self._sharing.roster.number, self._validations.datasets)
+            self._in_background(self._sharing.best.publish(candidates))
 
     # ------------------------------------------------------------------ a validation
 
     def begin_validation(self) -> None:
         """Merge the metrics of the validation that begins now, if the run has other machines."""
         self._announce()
-        has_others, data_differ = self._run(self._begin)
-        self._validation = MergedValidation(self.trainer, self._merge, data_differ, self._from_hooks)
-        if has_others:
+        others = self._run(self._begin)
+        self._validation = MergedValidation(self.trainer, self._merge, others)
+        if others["exist"]:
             self._validation.attach(self._patches)
         _private.after_validation(self._patches, self.trainer, self._end_validation)
 
-    async def _begin(self) -> tuple[bool, bool]:
-        rounds = self.rounds
-        self._model = rounds.site.member.site
-        if rounds.tensors.shown or rounds.has_last_model:
-            self._model = rounds.site.mode.model_id
-        # A validation of this machine alone, as after a time, gets the number that a shared one would have here.
-        number = rounds.validation_number
-        self._number = 2 * rounds.loop.step if number is None else number
-        await self._exchange.begin(self._number, rounds.has_last_model, self._model, is_shared=number is not None)
-        return bool(self._roster.others), self._exchange.data_differ
+    async def _begin(self) -> Others:
+        number = self.rounds.validation_number
+        if number is None:
+            # A validation of this machine alone, as after a time, gets the number that a shared one would have here.
+            return await self._sharing.exchange.begin(2 * self.rounds.loop.step, until=-1, decides=False)
+        return await self._sharing.exchange.begin(number, ENDING if self.rounds.has_last_model else number)
 
-    def _merge(self, key: str, value: Any, merge: Merge) -> Merged:
-        return self._run(lambda: self._exchange.merge(key, value, merge))
+    def _merge(self, label: str, value: Any, merge: Merge) -> Merged:
+        return self._run(lambda: self._sharing.exchange.merge(label, self._validations.model, value, merge))
 
     def before_monitors(self) -> dict[str, float]:
-        """Reset the best scores if this validation covers other data than the one before. Return its merged values."""
+        """Let the monitors compare this validation only with those of the same data. Return its merged values."""
         validation = self._validation
         if validation is None:
             return {}
-        before = self._datasets
-        self._datasets = min((result["datasets"] for result in validation.results), default=1)
-        is_comparable = before in (0, self._datasets)
-        if not is_comparable and self._leads:
-            self._best.before_reset = self._best.candidates(self._roster.number, before)
-        if not is_comparable and monitors.reset_best_scores(self.trainer, validation.shared):
+        before = self._validations.datasets
+        now = self._validations.datasets = validation.datasets
+        if before not in (0, now):
+            self._best.kept.switch(self.trainer, validation.shared, before, now)
             rank_zero_warn(
-                f"From step {self.trainer.global_step} on, validation covers {self._datasets} machines' data instead of "
-                f"{before}, so checkpoints, early stopping and plateau schedulers forget their best scores; saved files stay"
+                f"Validation now covers {now} machines' data instead of {before}; checkpoints, early stopping and plateau "
+                "schedulers compare only scores on the same data"
             )
-        # A callback may have swapped in weights of its own, which only the values show.
-        is_foreign = not validation.data_differ and validation.changed(tolerance=0.0)
-        if is_foreign or self._is_borrowed(validation):
-            scores = (scalar(self.trainer.callback_metrics.get(saver.monitor)) for saver in self._best.savers.values())
-            self._best.borrowed.update(score for score in scores if score is not None)
         return validation.values
-
-    def _is_borrowed(self, validation: MergedValidation) -> bool:
-        """Return whether a machine with other weights has fixed the result."""
-        return any(result["model"] != self._model for result in validation.results)
 
     def _end_validation(self) -> None:
         self._patches.close()
         validation, self._validation = self._validation, None
         if (check := self.rounds.feature(SelfCheck)) is not None:
-            loaders = _flattened(self.trainer.val_dataloaders)
+            loaders = flattened(self.trainer.val_dataloaders)
             size = sum(sized_len(getattr(loader, "dataset", None)) or 0 for loader in loaders)
             check.after_validation(self._data or "", size)
         if validation is None or not self._leads:
             return
-        if validation.data_differ:
-            self._from_hooks[self._number] = validation.from_hooks
         self.rounds.leader.run_alone(self._end())
-        self._notices.after_validation(validation, self.rounds.has_last_model)
-        if not validation.data_differ and not self._is_borrowed(validation):
-            self._notices.name_unequal(validation.changed(tolerance=0.01))
+        validation.explain()
 
     async def _end(self) -> None:
-        self._exchange.end(self._datasets)
+        self._sharing.exchange.end(self._validations.datasets)
 
     # ------------------------------------------------------------------ end
 
     def finish(self) -> None:
-        """Agree on the best checkpoints, if this machine has reached the end of the run."""
+        """Agree on the best checkpoints."""
         self.publish_scores()
-        if not self._run(self._has_others):
-            return
-        self._notices.after_training(self.trainer)
-        if not self._best.savers:
-            return
-        self.trainer.strategy.store.wait()
-        for key, (path, score) in self._run(self._agree_on_best).items():
-            self._best.adopt(key, path, score)
+        names = _private.logged_in_training(self.trainer, monitored(self.trainer))
+        local = sorted(name for name in names if not name.startswith(merging.OF_THE_MACHINE))
+        if self._run(self._has_others) and local:
+            merging.say_once(f"These training metrics cover this machine only: {', '.join(local)}")
+        if self._best.savers:
+            self.trainer.strategy.store.wait()
+            for key, (path, score) in self._run(self._agree_on_best).items():
+                self._best.adopt(key, path, score)
 
     async def _has_others(self) -> bool:
-        await self._roster.attempt(self._exchange.flush(), LONGEST_WAIT)
-        await self._roster.attempt(self._roster.look(), LONGEST_WAIT)
-        return bool(self._roster.others)
+        roster = self._sharing.roster
+        await self._sharing.exchange.flush()
+        await roster.attempt(roster.look(), LONGEST_WAIT)
+        return bool(roster.others)
 
-    async def _agree_on_best(self) -> dict[str, tuple[str, float]]:
-        adopted = None
+    async def _agree_on_best(self) -> dict[str, Adopted]:
+        roster = self._sharing.roster
+        step = self.rounds.site.head.step
+        claim = await asyncio.to_thread(self._best.claim, roster.number, self._validations.datasets, step)
         # A machine that leaves before the end has no number for its last validation.
-        if self.rounds.validation_number is not None:
-            step = self.rounds.site.head.step
-            claim = await asyncio.to_thread(self._best.claim, self._roster.number, self._datasets, step)
-            adopted = await self._roster.attempt(self._best.agree(self._best_exchange, claim), math.inf, LAST_SILENCE)
-        if adopted is None:
-            self._roster.client.warn(
-                "ends without the other machines, so best_model_path is the best of its own checkpoints"
-            )
-        return adopted or {}
+        work = self._best.agree(self._sharing.best, claim, has_ended=self.rounds.validation_number is not None)
+        adopted = await roster.attempt(work, math.inf, LAST_SILENCE)
+        if adopted is not None or not roster.others:
+            return adopted or {}
+        own = ", ".join(candidate["path"] for candidate in filter(None, claim["candidates"].values()))
+        roster.client.warn(
+            f"cannot ask the other machines for their best checkpoint, so best_model_path is empty; its own is {own}"
+        )
+        return dict.fromkeys(claim["candidates"], NO_BEST)
 
-    def close(self) -> None:
+    def close(self, may_test: bool) -> None:
         """Remove all patches, and tell the other machines not to wait for this one."""
         self._patches.close()
-        self._sharing.leave()
-
-
-def _flattened(loaders: Any) -> list[Any]:
-    if loaders is None:
-        return []
-    return list(map(unwrapped, CombinedLoader(loaders).flattened))
+        self._sharing.leave(may_test)
 
 
 def _may_read_early(trainer: Any) -> bool:
     """Return whether validation samples may be read before training. Its workers would inherit a file that is opened here."""
-    reads_here = any(not getattr(loader, "num_workers", 0) for loader in _flattened(trainer.val_dataloaders))
-    forks = any(getattr(loader, "num_workers", 0) for loader in _flattened(trainer.train_dataloader))
+    reads_here = any(not getattr(loader, "num_workers", 0) for loader in flattened(trainer.val_dataloaders))
+    forks = any(getattr(loader, "num_workers", 0) for loader in flattened(trainer.train_dataloader))
     return not (reads_here and forks)

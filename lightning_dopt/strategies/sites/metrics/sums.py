@@ -9,10 +9,9 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 from torchmetrics import Metric
-from torchmetrics.utilities.data import dim_zero_cat
+from torchmetrics.utilities.data import dim_zero_cat, dim_zero_max, dim_zero_mean, dim_zero_min, dim_zero_sum
 
 from lightning_dopt.lightning import move_data_to_device
-from lightning_dopt.sites.features.metrics.exchange import Part
 from lightning_dopt.strategies.sites.metrics import _private
 
 Sum: TypeAlias = tuple[str, float, float]
@@ -47,25 +46,19 @@ def value_of(one: Sum) -> float:
     return value / weight
 
 
-def added_parts(parts: list[Part], own_earlier: dict[int, Sums]) -> Sums:
-    """Merge the sums of machines, some of which may be from earlier validations.
-
-    A value that was equal on both machines then does not depend on a machine's data: it is the epoch, or was computed from
-    merged torchmetrics. Its present value replaces the old one.
-
-    Args:
-        parts: The sums of each machine, with this machine's first.
-        own_earlier: This machine's values that may be of that kind, by validation.
-    """
-    own, *others = parts
-    all_sums = [own.value]
-    for part in others:
-        sums = dict(part.value)
-        for name, earlier in own_earlier.get(part.validation, {}).items():
-            if name in sums and name in own.value and value_of(sums[name]) == value_of(earlier):
-                sums[name] = own.value[name]
-        all_sums.append(sums)
-    return added(all_sums)
+def holds_samples(metric: Metric) -> bool:
+    """Return whether a state of a metric grows with the samples, as the predictions and labels of an exact AUROC do."""
+    for name, reduction in _private.reductions(metric).items():
+        state = getattr(metric, name)
+        if not isinstance(state, Tensor):
+            grows = len(state) > 0
+        elif reduction in (dim_zero_sum, dim_zero_mean, dim_zero_min, dim_zero_max):
+            grows = False
+        else:
+            grows = reduction is dim_zero_cat or state.numel() > _private.first_state(metric, name).numel()
+        if grows:
+            return True
+    return False
 
 
 def states_of(metric: Metric) -> dict[str, Any]:
