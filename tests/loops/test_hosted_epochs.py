@@ -3,19 +3,20 @@
 from collections import Counter
 from functools import partial
 from types import SimpleNamespace
-from unittest import mock
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
 import lightning_dopt as dopt
-from lightning_dopt.sites.features import untrained
 from lightning_dopt.sites.model import read_model
+from lightning_dopt.sites.pace import Pace
 from tests.support.hosted_scripts import findings, hosted
 from tests.support.hugging_face import QUIET, Regression, transformers
 
 pytestmark = pytest.mark.slow
+
+_STEPPED = Pace.stepped
 
 
 def train(machine, sizes=(64, 64), resumes=False, kind=transformers.Trainer, **options):
@@ -105,13 +106,8 @@ def with_best_model(machine, late):
     return SimpleNamespace(step=trainer.state.global_step, losses=losses, weights=saved)
 
 
-def with_a_late_keeper(machine):
-    with mock.patch.object(untrained.Untrained, "_head_start", return_value=0.0 if machine.number else 3.0):
-        return with_best_model(machine, late=70)
-
-
 def test_the_best_model_of_a_late_machine_does_not_replace_a_better_one(tmp_path):
-    host, late = hosted(with_a_late_keeper, tmp_path, late=70)
+    host, late = hosted(partial(with_best_model, late=70), tmp_path, late=70)
     assert min(host.result.losses) < min(late.result.losses)
     assert "best-of-run" not in host.said
     torch.testing.assert_close(late.result.weights, host.result.weights, rtol=0, atol=0)
@@ -129,6 +125,62 @@ def test_machines_stop_early_together_and_end_with_one_best_model(tmp_path, late
     assert not findings(outcomes[0])
     stored = read_model(str(tmp_path / "objects"))["state_dict"]
     torch.testing.assert_close(list(stored.values()), [host.weights[name] for name in stored], rtol=0, atol=0)
+
+
+def evaluating(machine, target, plan="slow_link", callbacks=(), **options):
+    """Train towards 4, and evaluate against a target. Return the Trainer after that, and the true loss for any target."""
+    torch.manual_seed(0)
+    net = torch.nn.Sequential(torch.nn.Linear(1, 4), torch.nn.Linear(4, 1))
+    rows = [{"x": torch.tensor([k / 64]), "labels": torch.full((1,), 4.0)} for k in range(64)]
+    held_out = [{"x": torch.zeros(1), "labels": torch.full((1,), target)}] * 4
+
+    class Waits(transformers.TrainerCallback):
+        def on_step_begin(self, args, state, control, **_):
+            machine.before_step(state.global_step)
+
+    args = transformers.TrainingArguments("out", **QUIET | options, per_device_train_batch_size=4, learning_rate=0.005)
+    trainer = transformers.Trainer(Regression(net), args, None, rows, held_out, callbacks=[Waits(), *callbacks])
+    dopt.attach_trainer(trainer, plan)
+    trainer.train()
+    return trainer, net(torch.zeros(1)).item()
+
+
+BEST = {"eval_strategy": "steps", "save_strategy": "steps", "load_best_model_at_end": True}
+
+
+def test_the_best_score_wins_although_its_machine_has_skipped_more_steps(tmp_path):
+    def script(machine):
+        # The host is the slower machine.
+        if machine.number:
+            Pace.stepped = lambda pace, seconds: _STEPPED(pace, 0.0125)
+        trainer, output = evaluating(machine, -1.0, **BEST, eval_steps=12, save_steps=12, max_steps=120)
+        return trainer.state.best_metric, (output + 1.0) ** 2, trainer.state.log_history
+
+    host, late = (outcome.result for outcome in hosted(script, tmp_path, late=14))
+    first = next(line["eval_loss"] for line in host[2] if "eval_loss" in line)
+    assert host[:2] == late[:2] == pytest.approx((first, first))
+
+
+def test_evaluations_between_two_rounds_are_no_plateau_and_each_best_is_saved(tmp_path):
+    def script(machine):
+        plan = dopt.plans.diloco(12, outer_lr=1.0, outer_momentum=0.0, nesterov=False)
+        stopping = [transformers.EarlyStoppingCallback(1)]
+        options = {"eval_steps": 4, "save_steps": 40, "max_steps": 36}
+        trainer, output = evaluating(machine, 4.0 + machine.number, plan, stopping, **BEST, **options)
+        return trainer.state.global_step, trainer.state.best_metric, ((output - 4) ** 2 + (output - 5) ** 2) / 2
+
+    for step, score, true in (outcome.result for outcome in hosted(script, tmp_path)):
+        assert step == 36
+        assert score == pytest.approx(true)
+
+
+def test_an_evaluation_after_training_covers_all_machines(tmp_path):
+    def script(machine):
+        trainer, output = evaluating(machine, 4.0 + machine.number, max_steps=8)
+        return trainer.evaluate()["eval_loss"], ((output - 4) ** 2 + (output - 5) ** 2) / 2
+
+    for score, true in (outcome.result for outcome in hosted(script, tmp_path)):
+        assert score == pytest.approx(true)
 
 
 def test_the_batches_of_a_sampler_of_the_trainers_are_divided(tmp_path):

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import os
+import re
+import time
 from pathlib import Path
 
 import pytest
 import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.demos.boring_classes import BoringModel
+from torch.utils.data import DataLoader
 
+from lightning_dopt import SiteStrategy, plans
 from lightning_dopt.engine import host_memory
 from lightning_dopt.processes.save_times import SaveTimes
-from lightning_dopt.sites import own_copy
+from lightning_dopt.sites import own_copy, patience, reunion
+from lightning_dopt.sites.model import read_model
 from lightning_dopt.strategies.restarts.damaged import is_damaged
 from lightning_dopt_command.store.client import now
 from lightning_dopt_command.store.stores import FolderStore
@@ -189,6 +194,75 @@ def test_a_trainer_restarts_without_the_host(tmp_path, damages_checkpoint):
     assert only.said.count("last.ckpt is damaged") == damages_checkpoint
     assert only.batches[0].step > 0
     assert only.result == 50
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch_size", [1, 16], ids=["its own", "the run's"])
+def test_a_dropped_model_is_kept_for_an_export(tmp_path, batch_size):
+    class Counting(BoringModel):
+        """Each step moves its weight by the same amount, in the direction of its machine."""
+
+        def __init__(self, direction):
+            super().__init__()
+            self.direction = direction
+            torch.nn.init.zeros_(self.layer.bias)
+
+        def training_step(self, batch, index):
+            time.sleep(0.02)
+            return -0.01 * self.direction * self.layer.bias[0]
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 1.0)
+
+    class Outage(SilentUntil):
+        def on_train_batch_start(self, trainer, *_):
+            self.is_silent = 8 <= trainer.global_step < 60
+            if trainer.global_step == 59:
+                while not (tmp_path / "far").exists():
+                    time.sleep(0.01)
+
+    class Waits(Callback):
+        def on_train_batch_start(self, trainer, *_):
+            if trainer.global_step >= 50:
+                (tmp_path / "far").touch()
+                time.sleep(0.0 if list(tmp_path.glob("machine1/dopt_run/dropped/*")) else 0.5)
+
+    def script(machine):
+        reunion.FARTHEST = 20
+        patience.LONGEST_WAIT = 0.0
+        callback = Waits()
+        if machine.number:
+            callback = Outage(0)
+            callback.is_silent = False
+        loader = DataLoader(torch.zeros(1600, 32), batch_size if machine.number else 4)
+        strategy = SiteStrategy(plan=plans.diloco(4, outer_lr=1.0, outer_momentum=0.0, nesterov=False), grace=0.5)
+        machine.trainer([callback], max_steps=100, strategy=strategy).fit(Counting(1 - 2 * machine.number), loader)
+
+    _, other = hosted(script, tmp_path)
+    (folder,) = re.findall(r"keeps the dropped model; `dopt export (\S+)`", other.said)
+    moved = read_model(folder)["state_dict"]["layer.bias"][0].item()
+    assert ("its model replaces the shared model" in other.said) == (batch_size == 16)
+    assert moved > 0.3 if batch_size == 16 else moved < -0.3
+
+
+@pytest.mark.slow
+def test_work_for_a_run_that_has_ended_is_kept_after_a_restart(world):
+    async def story():
+        world.start("host")
+        world.start("home", HOME)
+        await world.wait(14)
+        world.cut("home", 30)
+        await world.wait(29)
+        world.kill("home")
+        await world.end()
+        (saved,) = world.folder.glob("home/own/*/rounds/*")
+        world.start("home", HOME)
+        await world.end()
+        return saved.name
+
+    step = world.play(story())
+    assert [path.name for path in world.folder.glob("home/dropped/*/rounds/*")] == [step]
+    assert world.lines("keeps the dropped model")
 
 
 @pytest.mark.slow

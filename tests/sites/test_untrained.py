@@ -8,7 +8,9 @@ import torch
 from lightning.pytorch import Callback, callbacks
 from torch import nn
 
+from lightning_dopt import attach
 from lightning_dopt.sites import closing
+from lightning_dopt.sites.model import read_model
 from lightning_dopt_command.store.log import Offer
 from tests.support.hosted_scripts import ddp, hosted
 from tests.support.whole_models import Unseeded, assert_equal, assert_one_model, loader, loss_of, state_of
@@ -201,6 +203,24 @@ def test_another_pretrained_base_is_named(tmp_path):
     assert "the run has different frozen weights, such as 'base'" in refused.said
     assert refused.status
     assert not refused.batches
+
+
+def test_weights_that_a_plain_loop_loads_after_its_last_step_are_exported(tmp_path):
+    def script(machine):
+        model = nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        run = attach(model, optimizer, "slow_link")
+        for _ in run.steps(8):
+            model(torch.ones(2, 4)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        nn.init.constant_(model.weight, 7.0)
+        run.finish()
+        return model.weight.detach()
+
+    for outcome in hosted(script, tmp_path):
+        assert outcome.result.eq(7.0).all()
+    assert read_model(str(tmp_path / "objects"))["state_dict"]["weight"].eq(7.0).all()
 
 
 class AverageByHand(Callback):

@@ -56,13 +56,19 @@ class MetricSharing(Feature):
         is_hung = reporter is not None and reporter.idleness.is_hung
         return site.mode.is_online and not site.pace.is_left_behind and not is_hung
 
+    async def has_others(self) -> bool:
+        """Complete the last validation, and return whether the run has had other machines."""
+        await self.exchange.flush()
+        await self.roster.attempt(self.roster.look(), LONGEST_WAIT)
+        return bool(self.roster.others)
+
     def leave(self, may_test: bool) -> None:
         """Tell the other machines that no further validation of this fit will come. Not collective."""
         if not self._is_open:
             return
         self._is_open = False
         rounds = self.rounds
-        stays = may_test and rounds.site.head.last and bool(self.roster.others)
+        stays = may_test and rounds.site.head.last and rounds.leader.run_alone(self.has_others())
         rounds.leader.run_alone(self.roster.leave(0.0 if stays else later.LEAVE_SECONDS))
         if stays:
             later.Attendance(rounds.entry, rounds.connect(is_named=False))

@@ -60,6 +60,8 @@ class BestCheckpoints:
             if isinstance(callback, ModelCheckpoint) and callback.monitor and callback.save_top_k:
                 self.savers[hashlib.sha256(callback.state_key.encode()).hexdigest()[:16]] = callback
         self.kept = KeptScores()
+        self.on_own_data: dict[float, float] = {}
+        """For each merged score, that on this machine's data."""
         self._began = time.time()
         self._scores: list[Tensor | None] = [None] * len(self.savers)
         self._received: dict[str, dict[str, Any]] = {}
@@ -81,8 +83,10 @@ class BestCheckpoints:
                 score = math.nan if state["best_model_score"] is None else float(state["best_model_score"])
                 path = state["best_model_path"]
                 if math.isfinite(score):
-                    cost = score if saver.mode == "min" else -score
                     # Data that have left with their machine must not decide for the checkpoints of their time.
+                    if covered > datasets == 1:
+                        score = self.on_own_data.get(score, score)
+                    cost = score if saver.mode == "min" else -score
                     by_path[path] = Candidate(
                         machine=machine, path=path, score=score, cost=cost, datasets=min(covered, datasets), hashes={}
                     )

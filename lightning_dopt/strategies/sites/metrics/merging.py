@@ -44,8 +44,8 @@ class MergedValidation:
         self._results: list[Merged] = []
         self.values: dict[str, float] = {}
         """The merged values by name. The loss is always among them, for ``dopt status``."""
-        self.shared: set[str] = set()
-        """The names under which Lightning reports a merged value."""
+        self.shared: dict[str, float] = {}
+        """This machine's own values, by the names under which Lightning reports a merged one."""
         self._local: set[str] = set()
         """The names of what covers this machine only."""
         self._exchange = exchange
@@ -123,14 +123,11 @@ class MergedValidation:
         for logged in pending:
             name = logged.name
             if name in tensors and name in merged:
-                self._report(logged, sums.value_of(merged[name]), tensors[name])
+                value = self.values[name] = sums.value_of(merged[name])
+                if self._is_shared(logged):
+                    logged.replace(value, tensors[name])
+                    self.shared |= dict.fromkeys(logged.names, sums.value_of(own[name]))
             self._reported[name] = logged.cached
-
-    def _report(self, logged: _private.Logged, value: float, like: Tensor) -> None:
-        self.values[logged.name] = value
-        if self._is_shared(logged):
-            logged.replace(value, like)
-            self.shared.update(logged.names)
 
     def _is_shared(self, logged: _private.Logged) -> bool:
         is_monitored = not self._monitored.isdisjoint(logged.names)

@@ -108,6 +108,8 @@ class SharedMetrics:
         validation = self._validation
         if validation is None:
             return {}
+        for name in monitored(self.trainer) & validation.shared.keys():
+            self._best.on_own_data[float(self.trainer.callback_metrics[name])] = validation.shared[name]
         before = self._validations.datasets
         now = self._validations.datasets = validation.datasets
         if before not in (0, now):
@@ -140,18 +142,12 @@ class SharedMetrics:
         self.publish_scores()
         names = _private.logged_in_training(self.trainer, monitored(self.trainer))
         local = sorted(name for name in names if not name.startswith(merging.OF_THE_MACHINE))
-        if self._run(self._has_others) and local:
+        if self._run(self._sharing.has_others) and local:
             merging.say_once(f"These training metrics cover this machine only: {', '.join(local)}")
         if self._best.savers:
             self.trainer.strategy.store.wait()
             for key, (path, score) in self._run(self._agree_on_best).items():
                 self._best.adopt(key, path, score)
-
-    async def _has_others(self) -> bool:
-        roster = self._sharing.roster
-        await self._sharing.exchange.flush()
-        await roster.attempt(roster.look(), LONGEST_WAIT)
-        return bool(roster.others)
 
     async def _agree_on_best(self) -> dict[str, Adopted]:
         roster = self._sharing.roster
