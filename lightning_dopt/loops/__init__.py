@@ -46,7 +46,7 @@ A machine that is slow or joins late skips some step numbers.
 | loop | what it does |
 |---|---|
 | ``for step in run.steps(total, scheduler)`` | skips those numbers, and advances the scheduler past them. With ``every=1000``, a slow machine still takes every thousandth step, so your code can save there. A machine that returns after an absence may miss one |
-| the Trainer of transformers | moves ``global_step`` and its scheduler, and still logs, evaluates and saves as often as you asked. Under ``dopt host`` and ``dopt join``, its epochs and schedule are those of the run. Its evaluations have the same metrics on all machines, and ``load_best_model_at_end`` gives all one model, which a machine that lacks it downloads to ``best-of-run`` |
+| the Trainer of transformers | moves ``global_step`` and its scheduler, and still logs, evaluates and saves as often as you asked. Under ``dopt host`` and ``dopt join``, its epochs and schedule are those of the run. Its evaluations have the same metrics on all machines, also after ``train``. ``load_best_model_at_end`` saves each new best model and gives all the one with the best score, which a machine that lacks it downloads to ``best-of-run`` |
 | a loop that counts for itself | trains correctly, but takes all of its steps. On a slow or late machine it ends later and with another model, and ``dopt stop`` does not end it. A warning says so once |
 
 * **Data.** The Trainer of transformers, and each loader of ``fabric.setup_dataloaders`` that shuffles, read in their machine's

@@ -225,7 +225,7 @@ def test_a_dropped_model_is_kept_for_an_export(tmp_path, batch_size):
         def on_train_batch_start(self, trainer, *_):
             if trainer.global_step >= 50:
                 (tmp_path / "far").touch()
-                time.sleep(0.0 if list(tmp_path.glob("machine1/dopt_run/dropped/*")) else 0.5)
+                time.sleep(0.0 if "reconnected" in (tmp_path / "said-1").read_text() else 0.5)
 
     def script(machine):
         reunion.FARTHEST = 20
