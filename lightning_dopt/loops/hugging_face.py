@@ -192,7 +192,9 @@ class AttachedTrainer:
         evaluates = run.at_site and trainer.args.eval_strategy != "no"
         self._evaluations = run.share_evaluations(evaluates) if run.at_site else None
         if evaluates:
-            run.rounds.count_once(sys.modules["transformers"].EarlyStoppingCallback, "on_evaluate", lambda _: True)
+            run.rounds.validations.count_once(sys.modules["transformers"].EarlyStoppingCallback, "on_evaluate")
+            if type(trainer.lr_scheduler).__name__ == "GreedyLR":
+                run.rounds.validations.count_once(type(trainer.lr_scheduler), "step")
         if evaluates and self._evaluations is None:
             rank_zero_info(
                 "attach_trainer: evaluation metrics cover this machine only, and so do its best checkpoint and a plateau scheduler"

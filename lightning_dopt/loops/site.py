@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from typing_extensions import override
 
 from lightning_dopt import plans
@@ -164,6 +165,7 @@ class SiteRun(Run):
         self._saved_site_state = None
         with self._stopping():
             self.rounds.join(saved, _reseed, self.ledger)
+        self.rounds.validations.count_once(ReduceLROnPlateau, "step")
 
     @override
     def order_loader(self, loader: Any) -> None:

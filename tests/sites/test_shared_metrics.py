@@ -143,7 +143,7 @@ def test_a_late_machine_gets_the_best_checkpoint(tmp_path):
     assert host.result["epoch"] == 0
     assert late.result["score"] == pytest.approx(late.result["loss"])
     assert len(list(tmp_path.glob("machine1/saved/*.ckpt"))) == 2, "its own best stays"
-    (choice,) = tmp_path.glob("objects/metrics/best/*/*/choice")
+    (choice,) = tmp_path.glob("objects/metrics/best/*/*/chosen")
     assert '"names":["head.bias","head.weight"]' in choice.read_text()
     assert not list(tmp_path.glob("objects/metrics/parts/*")), "equal data need no parts"
 
@@ -169,6 +169,18 @@ def test_a_best_that_cannot_be_copied_leaves_the_path_empty(tmp_path, monkeypatc
     assert "epoch=0" in host.result[0]
     assert late.result == ("", None)
     assert f"machine machine0 has it at {tmp_path}/machine0/saved/epoch=0" in late.said
+
+
+def test_a_best_that_has_left_with_its_machine_leaves_the_path_empty(tmp_path):
+    hosted(lambda machine: best_of_fit(machine, max_epochs=2), tmp_path, machines=1)
+
+    def script(machine):
+        (tmp_path / "objects" / "machines").write_text("1")
+        return machine.number and best_of_fit(machine, max_epochs=4)
+
+    _, later = hosted(script, tmp_path)
+    assert later.result == ("", None)
+    assert f"machine machine0 has it at {tmp_path}/machine0/saved/epoch=0" in later.said
 
 
 def test_a_machine_that_comes_after_the_end_gets_the_best_checkpoint(tmp_path):
@@ -275,14 +287,21 @@ def test_weights_that_a_callback_swaps_in_are_not_scored_as_one_model(tmp_path):
         assert outcome.result[1] == pytest.approx(outcome.result[0])
 
 
-def test_a_machine_that_leaves_with_its_data_does_not_decide_the_best(tmp_path):
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_machine_that_leaves_with_its_data_does_not_decide_the_best(tmp_path, dies):
+    class Fails(Callback):
+        def on_train_batch_start(self, trainer, *_):
+            if trainer.global_step >= 22:
+                raise OSError("the disk has failed")
+
     def script(machine):
         saver = ModelCheckpoint("saved", monitor="val_loss")
-        trainer = machine.trainer([saver], max_epochs=6, max_steps=24 if machine.number else -1)
+        callbacks = [saver, Fails()] if dies and machine.number else [saver]
+        trainer = machine.trainer(callbacks, max_epochs=6, max_steps=24 if machine.number else -1)
         trainer.fit(Net(), loader(seed=5 * machine.number), loader(16, 5 * machine.number))
         return saver.best_model_path and torch.load(saver.best_model_path, weights_only=False), saver.best_model_score
 
-    saved, score = hosted(script, tmp_path)[0].result
+    saved, score = hosted(script, tmp_path, check=False)[0].result
     assert saved["epoch"] > 2
     assert score.item() == pytest.approx(loss_of(saved["state_dict"], seeds=(0,)))
 

@@ -283,10 +283,10 @@ class SiteTensors:
         self.after_write(self.buffers)
         return written
 
-    def swapped_in(self) -> list[int]:
-        """Return the digests of this rank's weights if the user's code has replaced the shown ones; else nothing."""
+    def swapped_in(self) -> int:
+        """Return a digest of this rank's weights if the user's code has replaced the shown ones; else 0."""
         now = self._digests()
-        return [] if now == self._shown else now
+        return 0 if now == self._shown else hash(tuple(now))
 
     @property
     def is_swapped(self) -> bool:

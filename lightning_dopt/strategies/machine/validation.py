@@ -10,11 +10,18 @@ from lightning_dopt._utils.patch import patch
 
 
 class Validations:
-    """Follows the validations of a fit, on every rank. The run's model moves only in rounds, so two may see the same."""
+    """Follows the validations of a fit, on every rank. The run's model moves only in rounds, so two may see the same.
 
-    def __init__(self) -> None:
+    Args:
+        closing: Is closed at the end of the fit.
+    """
+
+    def __init__(self, closing: ExitStack) -> None:
+        self._closing = closing
         self.model = ""
         """Names the weights of the present or the last validation, alike on all machines that have them."""
+        self.is_shared = True
+        """Whether these are the shared model; on rank 0 only."""
         self.step = -1
         self.datasets = 0
         """The number of datasets that it has covered; 0 if that is not known."""
@@ -22,8 +29,8 @@ class Validations:
         """Whether no monitor may count it."""
         self._seen: dict[int, tuple[str, int]] = {}
 
-    def count_once(self, stack: ExitStack, kind: type, method: str, applies: Callable[[Any], bool]) -> None:
-        """Until the stack is closed, skip a method of the monitors of a class if a validation has only repeated their last.
+    def count_once(self, kind: type, method: str, applies: Callable[[Any], bool] = bool) -> None:
+        """Skip a method of the monitors of a class if a validation has the weights that they have seen last.
 
         The class is patched, since the attributes of a scheduler go into its checkpoints.
         """
@@ -37,4 +44,4 @@ class Validations:
                 return None
             return original(monitor, *args, **kwargs)
 
-        stack.callback(patch(kind, **{method: once}))
+        self._closing.callback(patch(kind, **{method: once}))

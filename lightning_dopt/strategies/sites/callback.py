@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from torch import Tensor
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torchmetrics import Metric
 from typing_extensions import override
 
@@ -62,10 +63,9 @@ class RoundsCallback(Callback):
         def follows_validation(scheduler: Any) -> bool:
             return any(c.scheduler is scheduler and is_of_validation(c.monitor) for c in trainer.lr_scheduler_configs)
 
-        self.rounds.follows_validation = follows_validation
-        self.rounds.count_once(
-            EarlyStopping, _private.STOPPING_CHECK, lambda stopper: is_of_validation(stopper.monitor)
-        )
+        count_once = self.rounds.validations.count_once
+        count_once(ReduceLROnPlateau, "step", follows_validation)
+        count_once(EarlyStopping, _private.STOPPING_CHECK, lambda stopper: is_of_validation(stopper.monitor))
 
     def _watch_sanity_check(self, trainer: Trainer) -> None:
         def note(metric: Metric) -> bool:

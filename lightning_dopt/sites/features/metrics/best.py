@@ -82,18 +82,19 @@ class BestExchange:
         """Store this machine's scores, so that the others can name it if it is gone at the end."""
         await self.client.write(f"{SCORES}/{self.roster.number}", to_json(candidates))
 
-    async def best_of_absent(self, callback: str) -> Candidate | None:
-        """Return the best checkpoint of the other machines that have made no claim, unless it knows only their data."""
-        profiles = self.roster.profiles
-        own = profiles.get(self.roster.number)
-        found = []
+    async def better_of_absent(self, callback: str, best: Candidate | None) -> Candidate | None:
+        """Return a checkpoint of a machine without a claim that has a better score than ``best``, on the same data."""
+        data = {machine: profile.data for machine, profile in self.roster.profiles.items()}
         for machine, candidates in (await self._read_all(SCORES)).items():
-            candidate = candidates.get(callback)
-            has_same_data = own is not None and machine in profiles and profiles[machine].data == own.data
-            is_absent = machine not in (self.roster.number, *self.claims)
-            if candidate and is_absent and (has_same_data or candidate["datasets"] > 1):
-                found.append(candidate)
-        return min(found, key=quality, default=None)
+            other = candidates.get(callback)
+            if not other or machine in (self.roster.number, *self.claims):
+                continue
+            has_same_data = other["datasets"] > 1 or data.get(machine) == data.get(self.roster.number)
+            if best is None or (
+                has_same_data and other["datasets"] == best["datasets"] and other["cost"] < best["cost"]
+            ):
+                return other
+        return None
 
     async def claim(self, own: Claim) -> None:
         """Store this machine's claim, and wait for those of all living machines."""
@@ -111,7 +112,7 @@ class BestExchange:
         """Return the choice that all machines get; ``None`` if none has a checkpoint."""
         claims = [claim for claim in self.claims.values() if callback in claim["candidates"]]
         candidates = list(filter(None, (claim["candidates"][callback] for claim in claims)))
-        path = at(BEST, self._step, callback, "choice")
+        path = at(BEST, self._step, callback, "chosen")
         if not candidates:
             return json.loads(await self.client.read(path) or b"null")
         best = min(candidates, key=lambda one: (quality(one), not one["hashes"], one["machine"]))

@@ -118,8 +118,7 @@ class BestCheckpoints:
         for key, own in claim["candidates"].items():
             choice = await exchange.choose(key) if has_ended else None
             best = own if choice is None else choice["best"]
-            absent = await exchange.best_of_absent(key)
-            if absent is not None and (best is None or _is_better(absent, best)):
+            if absent := await exchange.better_of_absent(key, best):
                 adopted[key] = self._give_up(exchange, key, absent, own)
             elif own is not None and best is not None and is_same(own, best):
                 adopted[key] = own["path"], best["score"]
@@ -214,11 +213,6 @@ def copy_to_machines(trainer: Any) -> None:
             with warns_on_error(f"{saver.best_model_path} cannot be written"):
                 WholeFiles().save_checkpoint(separated(strategy.as_main_file(checkpoint)), saver.best_model_path)
     strategy.barrier()
-
-
-def _is_better(absent: Candidate, best: Candidate) -> bool:
-    """Compare by score, unless the absent machine's covers fewer data than the run has ended with."""
-    return absent["datasets"] >= best["datasets"] and absent["cost"] < best["cost"]
 
 
 def _read(own_path: str) -> dict[str, Any]:

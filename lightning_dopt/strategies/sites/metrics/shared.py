@@ -77,8 +77,8 @@ class SharedMetrics:
             self._in_background(self._sharing.roster.announce(Profile(self.rounds.site.options.name, self._data)))
 
     def publish_scores(self) -> None:
-        """Tell the other machines of a new best checkpoint."""
-        if self._leads and self._best.have_changed():
+        """Tell the other machines of a new best checkpoint, if it has the shared model."""
+        if self._leads and self._best.have_changed() and self._validations.is_shared:
             candidates = self._best.candidates(self._sharing.roster.number, self._validations.datasets)
             self._in_background(self._sharing.best.publish(candidates))
 
