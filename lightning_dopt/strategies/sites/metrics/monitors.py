@@ -50,7 +50,7 @@ def _first_states(trainer: Any, names: Collection[str]) -> Iterator[tuple[Any, S
         if isinstance(callback, EarlyStopping) and callback.monitor in names:
             yield callback, {"best_score": torch.tensor(_WORST[callback.mode]), "wait_count": 0}
         elif isinstance(callback, ModelCheckpoint) and callback.monitor in names:
-            best = {"best_k_models": {}, "best_model_path": "", "best_model_score": None}
+            best: State = {"best_k_models": {}, "best_model_path": "", "best_model_score": None}
             yield callback, best | {"kth_best_model_path": "", "kth_value": torch.tensor(_WORST[callback.mode])}
     for config in trainer.lr_scheduler_configs:
         # With manual optimization a scheduler has no monitor.
