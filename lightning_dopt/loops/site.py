@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from typing_extensions import override
 
 from lightning_dopt import plans
@@ -164,6 +165,7 @@ class SiteRun(Run):
         self._saved_site_state = None
         with self._stopping():
             self.rounds.join(saved, _reseed, self.ledger)
+        self.rounds.validations.count_once(ReduceLROnPlateau, "step")
 
     @override
     def order_loader(self, loader: Any) -> None:
@@ -174,12 +176,12 @@ class SiteRun(Run):
         self._same_batches.close()
         order.for_transformers(loader, self.rounds.loaders)
 
-    def share_evaluations(self) -> SharedEvaluations | None:
+    def share_evaluations(self, while_training: bool) -> SharedEvaluations | None:
         """Begin to share the metrics of transformers, if the run does that. Collective, after :meth:`begin`."""
         sharing = self.rounds.feature(MetricSharing)
         if sharing is None:
             return None
-        return SharedEvaluations(sharing)
+        return SharedEvaluations(sharing, while_training)
 
     @override
     def load_state_dict(self, state: State) -> None:
@@ -336,6 +338,7 @@ class _ModelOfSites(MeanModel):
         rounds.writes.compare()
         if validates:
             rounds.before_validation()
+            rounds.note_validated_model()
         elif not rounds.module_is_as_validated:
             rounds.show()
         self._shown = True

@@ -283,6 +283,11 @@ class SiteTensors:
         self.after_write(self.buffers)
         return written
 
+    def swapped_in(self) -> int:
+        """Return a digest of this rank's weights if the user's code has replaced the shown ones; else 0."""
+        now = self._digests()
+        return 0 if now == self._shown else hash(tuple(now))
+
     @property
     def is_swapped(self) -> bool:
         """Whether the user's code has written over the shown weights, and training has not continued since."""
