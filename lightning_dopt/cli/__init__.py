@@ -19,7 +19,6 @@ from lightning_dopt.cli.report import report
 from lightning_dopt.cli.simulate import simulate, spread
 from lightning_dopt.cli.topology import show_topology
 from lightning_dopt.cli.training import DoptCLI, train
-from lightning_dopt.cli.values import check_words
 from lightning_dopt.cli.watch import watch
 from lightning_dopt.cli.workers import workers_command
 from lightning_dopt.errors import Refusal
@@ -57,7 +56,6 @@ def run(arguments: Sequence[str] | None = None) -> None:
     command, *words = sys.argv[1:] if arguments is None else arguments
     add_working_directory(words)
     recipe_imports.install()
-    check_words(words)
     if command == "fit":
         train(arguments)
     elif command in LIGHTNING:

@@ -115,6 +115,7 @@ def _option(word: str) -> str:
     within = reduce(lambda outer, inner: _kind_of(inner, outer), owners, "")
     if not equals or not _known(_kind_of(key, within)):
         return word
+    check_value(value, option)
     made = spelled_out(key, get_loader("yaml")(value) if value.startswith(("{", "[")) else value, within)
     return f"{option}={made if isinstance(made, str) else json.dumps(made)}"
 

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import re
 import types
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any, Literal, Union, get_args, get_origin
 
 import jsonargparse.typing
-from jsonargparse import ArgumentParser
+from jsonargparse import ArgumentParser, get_loader
+from jsonargparse._common import parser_context
+from jsonargparse._typehints import ActionTypeHint
+from jsonargparse._util import NestedArg
 from yaml import YAMLError
 
 from lightning_dopt._utils.patch import patched
@@ -21,6 +26,7 @@ _LONG = 16
 """Lists of plain values are checked here from this length on: jsonargparse copies the whole list for each element."""
 _NEVER_NAMED_NONE = ("trainer.", "ckpt_path")
 """Options whose texts are paths and names of classes; for others, such as a reduction, ``none`` may be a value."""
+_check_type = ActionTypeHint._check_type
 
 
 class Tolerant(ArgumentParser):
@@ -28,7 +34,7 @@ class Tolerant(ArgumentParser):
 
     def parse_args(self, *args: Any, **kwargs: Any) -> Any:
         """See ``ArgumentParser``."""
-        with _checked_files():
+        with _checked_files(), patched(ActionTypeHint, _check_type=_check_word):
             return super().parse_args(*args, **kwargs)
 
     def parse_object(self, *args: Any, **kwargs: Any) -> Any:
@@ -37,19 +43,71 @@ class Tolerant(ArgumentParser):
             return super().parse_object(*args, **kwargs)
 
     def _check_value_key(self, action: Any, value: Any, *args: Any, **kwargs: Any) -> Any:
-        """Check a value of a file."""
+        """Check a value of a file, or a word that the parser of an outer option has handed on."""
+        if isinstance(value, _Verbatim) and isinstance(action, ActionTypeHint):
+            with parser_context(parent_parser=self):
+                return _check_word(action, str(value), cfg=args[1], mode=self.parser_mode)
+        value = str(value) if isinstance(value, _Verbatim) else value
         value = _meant(value, _hint(action), action.dest)
-        if isinstance(value, list) and len(value) >= _LONG and not (args[2:] or kwargs.get("append")):
-            lists = [kind for kind in _kinds(_hint(action)) if get_origin(kind) in (list, Sequence)]
-            with suppress(TypeError):
-                return _plain(value, lists[0] if len(lists) == 1 else object)
+        if isinstance(value, str) and str in _kinds(_hint(action)) and _takes_texts(action) and value != "null":
+            return value
+        if not (args[2:] or kwargs.get("append")) and (entries := _long_list(action, value)):
+            return entries
         return super()._check_value_key(action, value, *args, **kwargs)
 
-    def _get_values(self, action: Any, arg_strings: list[str]) -> Any:
-        """Return a value of the command line."""
-        value = super()._get_values(action, arg_strings)
-        meant = _meant(value, _hint(action), action.dest) if isinstance(value, str) else value
-        return value if meant is value else "null" if meant is None else str(meant)
+
+class _Verbatim(str):
+    """A word that jsonargparse hands on as it is, since it loads only values of the exact type ``str``."""
+
+
+def _check_word(action: Any, value: Any, append: bool = False, cfg: Any = None, mode: str | None = None) -> Any:
+    """Check a value of the command line, in place of ``ActionTypeHint._check_type``."""
+    if isinstance(value, NestedArg) and _belongs_to_a_class(action, value.key):
+        # Only the parser of that class knows the option's type.
+        value = NestedArg(value.key, _Verbatim(value.val))
+    elif isinstance(value, NestedArg) and isinstance(value.val, str):
+        check_value(value.val, f"--{action.dest}.{value.key}")
+    elif isinstance(value, str):
+        value = _meant(value, _hint(action), action.dest)
+        if isinstance(value, str) and not append and _is_text(action, value):
+            value = _Verbatim(value)
+        elif isinstance(value, str):
+            check_value(value, f"--{action.dest}")
+            with suppress(YAMLError):
+                if value.startswith("[") and not append and (entries := _long_list(action, get_loader("yaml")(value))):
+                    return entries
+    checked = _check_type(action, value, append=append, cfg=cfg, mode=mode)
+    return str(checked) if isinstance(checked, _Verbatim) else checked
+
+
+def _belongs_to_a_class(action: Any, key: str) -> bool:
+    """Whether ``--option.key`` sets an argument of a class, and not an entry of a dictionary."""
+    kinds = [get_origin(kind) or kind for kind in _kinds(_hint(action))]
+    is_mapping = any(kind is Any or (isinstance(kind, type) and issubclass(kind, Mapping)) for kind in kinds)
+    return not is_mapping and {"class_path", "dict_kwargs"}.isdisjoint(key.split("."))
+
+
+def _takes_texts(action: Any) -> bool:
+    """Whether an option takes nothing but a text, a path, or a list of texts."""
+    kinds = _kinds(_hint(action))
+    others = [kind for kind in kinds if kind not in (str, Path, type(None)) and get_args(kind) != (str,)]
+    return (str in kinds or Path in kinds) and not others and not action.choices
+
+
+def _is_text(action: Any, word: str) -> bool:
+    """Whether a word is meant as it was typed. ``[a, b]`` is a list if the option takes one and no such path exists."""
+    takes_a_list = any(get_args(kind) for kind in _kinds(_hint(action)))
+    is_list = takes_a_list and word.lstrip().startswith(("[", "- ")) and not os.path.lexists(word)
+    return _takes_texts(action) and word != "null" and not is_list
+
+
+def _long_list(action: Any, value: Any) -> list[Any] | None:
+    """Return a long list of plain values as the option's type has them, or ``None`` for any other value."""
+    lists = [kind for kind in _kinds(_hint(action)) if get_origin(kind) in (list, Sequence)]
+    if isinstance(value, list) and len(value) >= _LONG and len(lists) == 1:
+        with suppress(TypeError):
+            return _plain(value, lists[0])
+    return None
 
 
 def _hint(action: Any) -> Any:
@@ -69,8 +127,10 @@ def _plain(value: Any, hint: Any) -> Any:
     if isinstance(value, list) and get_origin(hint) in (list, Sequence) and get_args(hint):
         (inner,) = get_args(hint)
         return [_plain(entry, inner) for entry in value]
-    if hint in (int, float, str) and (type(value) is hint or (hint is float and type(value) is int)):
-        return hint(value)
+    if type(value) in (int, float, str, bool) and type(value) in _kinds(hint):
+        return value
+    if hint is float and type(value) is int:
+        return float(value)
     raise TypeError
 
 
@@ -123,13 +183,3 @@ def check_value(text: str, name: str) -> None:
             check_yaml(text, name)
     except FileError as error:
         raise BadInputError(str(error)) from error
-
-
-def check_words(words: Sequence[str]) -> None:
-    """Check the values of a command line, up to ``--``, with :func:`check_value`."""
-    option = ""
-    for word in words:
-        if word == "--":
-            return
-        option, _, value = word.partition("=") if word.startswith("-") else (option, "", word)
-        check_value(value, option)

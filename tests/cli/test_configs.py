@@ -1,10 +1,12 @@
 """Configurations as people write and save them."""
 
+import json
 import re
 
 import pytest
 import torch
 import yaml
+from jsonargparse import _typehints
 from lightning.pytorch.demos.boring_classes import BoringModel
 
 from lightning_dopt import cli
@@ -32,6 +34,21 @@ class Typed(BoringModel):
         count: int = 1,
     ):
         super().__init__()
+
+
+class Texts(BoringModel):
+    def __init__(
+        self,
+        norm: str = "batch",
+        split_by: str | None = None,
+        path: str | list[str] = "",
+        classes: list[str | int | float | bool] | None = None,
+        extra: dict[str, list[int]] | None = None,
+    ):
+        super().__init__()
+
+
+TEXTS = f"model: {{class_path: {__name__}.Texts}}"
 
 
 @pytest.fixture
@@ -72,6 +89,46 @@ def test_values_mean_what_their_type_asks_for(fit):
     assert strategy["codec"]["class_path"].endswith(".Identity")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "text", ["none", "Q: one\nA: 1\nQ: two\nA:", "Reviews: March.csv", "#1 shop.csv", "[old]", "{a}", "2024-01-01", "~"]
+)
+def test_a_text_stays_as_it_was_typed(fit, tmp_path, text):
+    (tmp_path / "[old]").mkdir()
+    options = ("norm", "split_by", "path")
+    found = fit(TEXTS, *(f"--model.{option}={text}" for option in options))
+    assert [found["model"]["init_args"][option] for option in options] == [text] * 3
+    (tmp_path / "[old]").rmdir()
+    assert fit(yaml.safe_dump(found)) == found
+
+
+@pytest.mark.slow
+def test_lists_and_null_can_be_typed_beside_texts(fit):
+    found = fit(
+        TEXTS, "--model.path", "[a.csv, b.csv]", "--model.split_by=x", "--model.split_by=null", "--model.extra.a=[1]"
+    )
+    found = found["model"]["init_args"]
+    assert (found["path"], found["split_by"], found["extra"]) == (["a.csv", "b.csv"], None, {"a": [1]})
+
+
+@pytest.mark.slow
+def test_a_long_list_is_not_checked_entry_by_entry(fit, monkeypatch):
+    """jsonargparse copies the list for each entry."""
+    classes = [*(f"class{k}" for k in range(300)), "007", 3, 2.5, True]
+    adapt, seen = _typehints.adapt_typehints, []
+
+    def counted(value, *args, **kwargs):
+        if not kwargs.get("serialize"):
+            seen.append(value)
+        return adapt(value, *args, **kwargs)
+
+    monkeypatch.setattr(_typehints, "adapt_typehints", counted)
+    found = fit(TEXTS, "--model.classes", json.dumps(classes))
+    assert repr(found["model"]["init_args"]["classes"]) == repr(classes)
+    assert fit(yaml.safe_dump(found)) == found
+    assert "class7" not in seen
+
+
 @pytest.mark.parametrize(
     ("content", "words", "said"),
     [
@@ -79,8 +136,9 @@ def test_values_mean_what_their_type_asks_for(fit):
         (("# für\n" + CONFIG).encode("latin-1"), [], "a.yaml, line 1: not UTF-8 text; save the file as UTF-8"),
         (CONFIG, ["--trainer.strategy={name: diloco, name: ddp}"], "--trainer.strategy: 'name' is twice in line 1"),
         (CONFIG, ["--trainer.max_steps=1.5"], "max_steps=1.5: must be of type int"),
+        (TEXTS, ["--model.extra={a: [1], a: [2]}"], "extra: 'a' is twice in line 1"),
     ],
-    ids=range(4),
+    ids=range(5),
 )
 def test_refused_in_one_line(fit, content, words, said):
     assert re.fullmatch(rf"dopt fit: .*{re.escape(said)}.*\n", fit(content, *words))
