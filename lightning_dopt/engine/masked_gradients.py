@@ -11,7 +11,6 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_dopt._utils import later as _later
-from lightning_dopt._utils import user_code
 from lightning_dopt._utils.part import Part
 from lightning_dopt.compress.memory import Rounded
 from lightning_dopt.engine.build import selected
@@ -31,7 +30,7 @@ _NOTICEABLE = 1e-3
 
 
 class MaskedGradients(Carried):
-    """Watches some steps for user code that sets elements of a gradient to zero. It refuses that at first, and warns later.
+    """Watches some steps for user code that sets elements of a gradient to zero. It refuses that if the plan would move them.
 
     Zeros alone prove nothing: most rows of an embedding have them in most steps. A mask shows in an element that backward gave
     a value and that is zero afterwards: after a hook on the parameter or, if ranks exchange weights, after the optimizer's step.
@@ -56,7 +55,6 @@ class MaskedGradients(Carried):
         self.after_backward_every: int | None = RARELY
         """A multiple of :data:`EVERY`; ``None`` if no code of the user runs between backward and the optimizer's update."""
         self._step = 1
-        self._warned = False
         self._spreaders: dict[int, Part | None] = {}
         self._until_step = not plan.corrections and all(sync.what.slot != "gradients" for sync in plan)
         """Whether only the user changes gradients between backward and the end of the step."""
@@ -177,15 +175,11 @@ class MaskedGradients(Carried):
                 self.names.add(name)
             return
         late = "mask it in on_before_optimizer_step, " if sync.what.slot == "gradients" else ""
-        problem = (
-            f"the gradient of {name!r} is masked, but {component!r} would move the masked elements: {late}make the trained "
-            "part a parameter of its own, or use a plan that keeps zeros, such as DiLoCoStrategy or CompressedDDPStrategy"
+        when = f"step {step}: " if step > STEPS else ""
+        raise RefusalError(
+            f"{when}the gradient of {name!r} is masked, but {component!r} would move the masked elements: {late}make the "
+            "trained part a parameter of its own, or use a plan that keeps zeros, such as DiLoCoStrategy or CompressedDDPStrategy"
         )
-        if step <= STEPS:
-            raise RefusalError(problem)
-        if not self._warned:
-            self._warned = True
-            user_code.warn(f"step {step}: {problem}")
 
 
 class _WatchedHook:

@@ -20,7 +20,7 @@ REFUSED = {
         **_SHARDED,
         "would clip the steps": "clipping_by_value",
         "other parameters are trainable": "finetuning",
-        "would move the masked elements": "masked_rows",
+        "would move the masked elements": "masked_rows late_mask",
     },
     "pipeline": {
         "has changed since it was cut": "task_heads",
@@ -45,12 +45,12 @@ REFUSED = {
         "needs constant ones": "own_optimizer_step stochastic_weight_averaging",
     },
     "own steps": {"would clip the steps": "clipping_by_value"},
-    "compressed steps": {"would move the masked elements": "masked_rows"},
+    "compressed steps": {"would move the masked elements": "masked_rows late_mask"},
     "pooled": {"would move the masked elements": "masked_rows"},
     "fast_gossip": {"would move the masked elements": "masked_rows"},
-    "dion": {"would move the masked elements": "masked_rows"},
+    "dion": {"would move the masked elements": "masked_rows late_mask"},
     "elastic": {"a hook has written": "weights_in_fit_start weights_in_train_start weights_on_one_rank"},
-    "demo": {"would move the masked elements": "masked_rows"},
+    "demo": {"would move the masked elements": "masked_rows late_mask"},
     "one_bit_adam": {
         "continues the moments of Adam": "schedule_free plateau master_weights",
         "one optimizer must step all": "two_optimizers",
@@ -77,18 +77,16 @@ REFUSED_BY_LIGHTNING = {
 """The same for errors that Lightning or torch raise."""
 
 _NO_BACKWARD = {"has no backward pass": "gradients_in_hooks order_of_hooks"}
-_LATE_MASK = {"would move the masked elements": "late_mask"}
 WARNED = {
     "pipeline": {"those of stages on other ranks are None here": "gradients_in_hooks"},
-    "zeroth order": {**_NO_BACKWARD, "moves the row padding_idx": "padding_row"},
+    "zeroth order": _NO_BACKWARD,
     "bilevel": {
         **_NO_BACKWARD,
         "has no derivative, but weight decay moves it": "tied_and_unused",
         "does not follow the averages between ranks": "master_weights",
     },
     "dadao": {"has no gradient, but the method moves all weights": "tied_and_unused"},
-    "compressed steps": {**_LATE_MASK, "has no gradient on this rank, but the error of": "tied_and_unused"},
-    **dict.fromkeys(("demo", "dion", "flexdemo"), _LATE_MASK),
+    "compressed steps": {"has no gradient on this rank, but the error of": "tied_and_unused"},
 }
 """The same for rows that end otherwise than with DDP: words of the warning that says so when it happens."""
 

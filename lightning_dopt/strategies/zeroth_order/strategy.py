@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, Literal
@@ -24,7 +25,6 @@ from lightning_dopt.lightning import (
     Precision,
     TrainerFn,
     _private,
-    rank_zero_warn,
 )
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks, warn_of_skipped_hooks
 from lightning_dopt.strategies.base.collectives import StartMethod
@@ -262,7 +262,9 @@ class ZerothOrderStrategy(HasUpdates):
                     f"{type(self).__name__}: has no gradients, so the hook on that of {name!r} would have no effect; "
                     "remove it, and choose the trained parameters with match="
                 )
-        self.steps.train({name: p for name, p, _ in chosen}, [k for _, _, k in chosen])
+        rows = _padding_rows(self.lightning_module)
+        still = [rows.get(id(p)) for _, p, _ in chosen] if rows else []
+        self.steps.train({name: p for name, p, _ in chosen}, [k for _, _, k in chosen], still)
 
     # ------------------------------------------------------------------ the step
 
@@ -333,6 +335,15 @@ class ZerothOrderStrategy(HasUpdates):
         super().teardown()
 
 
+def _padding_rows(module: Any) -> dict[int, int]:
+    """Return the rows that get no gradient, by the identity of their table. A tied output layer trains all rows."""
+    rows: dict[int, set[int | None]] = defaultdict(set)
+    for layer in module.modules():
+        for weight in layer.parameters(recurse=False):
+            rows[id(weight)].add(layer.padding_idx if isinstance(layer, nn.Embedding | nn.EmbeddingBag) else None)
+    return {table: row for table, (row, *others) in rows.items() if row is not None and not others}
+
+
 def _check_training(
     owner: str, module: LightningModule, optimizers: list[Optimizer], precision: Precision, trainer: Any
 ) -> None:
@@ -352,11 +363,6 @@ def _check_training(
             f"Trainer(precision='16-mixed'): {owner} has no gradients to scale; use 'bf16-mixed' or '16-true'"
         )
     warn_of_skipped_hooks(owner, module.trainer)
-    tables = ((name, part) for name, part in module.named_modules() if isinstance(part, nn.Embedding | nn.EmbeddingBag))
-    if padded := [name for name, part in tables if part.padding_idx is not None and part.weight.requires_grad]:
-        rank_zero_warn(
-            f"{owner}: a step along a random direction moves the row padding_idx of {padded[0]!r}, too; mask padded tokens"
-        )
     inner = [_private.unwrap_optimizer(optimizer) for optimizer in optimizers]
     for optimizer in inner:
         plain_sgd = isinstance(optimizer, SGD) and not any(

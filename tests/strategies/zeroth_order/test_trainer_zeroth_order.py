@@ -201,3 +201,30 @@ def test_what_needs_gradients_is_refused() -> None:
                 trainer("zeroth_order", 1, max_steps=1, **options).fit(Regressor(optimizer=optimizer), regression())
 
     on_ranks(work, 1)
+
+
+class Tokens(nn.Module):
+    def __init__(self, is_tied: bool) -> None:
+        super().__init__()
+        self.table = nn.Embedding(8, 4, padding_idx=1)
+        self.head = nn.Linear(4, 8)
+        if is_tied:
+            self.head.weight = self.table.weight
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.head(x + self.table(torch.arange(len(x)) % 8)).sum(1, keepdim=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_tied", [False, True])
+def test_a_padding_row_moves_only_if_a_head_trains_it_and_the_log_replays_that(is_tied: bool) -> None:
+    def job(rank: int) -> None:
+        module = Regressor(lambda: Tokens(is_tied), lambda parameters: torch.optim.SGD(parameters, lr=1e-4))
+        late, strategy = copy.deepcopy(module), ZerothOrderStrategy()
+        trainer(strategy, max_steps=4).fit(module, regression())
+        moved = (module.net.table.weight - late.net.table.weight).abs().amax(1) > 1e-6
+        assert moved.tolist() == [True, is_tied, *[True] * 6]
+        UpdateLog.from_state(strategy.updates.state_dict()).replay(late)
+        assert torch.equal(flat(late), flat(module))
+
+    on_ranks(job)

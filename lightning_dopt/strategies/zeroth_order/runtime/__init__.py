@@ -19,7 +19,8 @@ loss is a metric such as the error rate, ``eps`` must be large enough to change 
 Gradient accumulation, frozen layers, ``"bf16-mixed"``, ``"bf16-true"`` and ``"16-true"`` work. Both passes draw the same
 dropout masks, and BatchNorm uses its running statistics. Manual optimization, other optimizers, gradient clipping, gradient
 hooks and loss scaling are refused, and ``on_after_backward`` is never called. The method cannot tell that the loss does not use
-a weight, and moves such a weight at random. Freeze unused layers, or leave them out of ``match``.
+a weight, and moves such a weight at random. Freeze unused layers, or leave them out of ``match``. The row ``padding_idx`` of an
+embedding stays as it is, unless another layer shares the table.
 
 The weights are perturbed in place, and restored exactly afterwards. In half precision this needs a copy of tensors with large
 weights (from 0.25 in bfloat16, from 2 in float16).

@@ -10,6 +10,7 @@ from functools import lru_cache
 import torch
 from torch import Tensor
 
+from lightning_dopt._utils.patch import kept_values
 from lightning_dopt._utils.random import key, uniform
 
 BLOCK = 1 << 18
@@ -57,9 +58,13 @@ class Weights:
         tensors: The weights, which are changed in place.
         eps: Distance, rounded to a power of two.
         density: Share of the blocks of :data:`BLOCK` elements that a direction moves, in (0, 1].
+        still_rows: For each tensor a row that never changes, such as that of padding, or ``None``.
     """
 
-    def __init__(self, tensors: Sequence[Tensor], eps: float, density: float = 1.0) -> None:
+    def __init__(
+        self, tensors: Sequence[Tensor], eps: float, density: float = 1.0, still_rows: Sequence[int | None] = ()
+    ) -> None:
+        self._still_rows = dict(zip(map(id, tensors), still_rows, strict=False))
         self.tensors, self.density = list(tensors), density
         self.eps = 2.0 ** round(math.log2(eps))
         self._copied: set[int] = set()
@@ -141,7 +146,9 @@ class Weights:
         dense = values.contiguous()
         flat = dense.view(-1)
         size = BLOCK if values.is_cpu or self.density < 1.0 else _MANY
-        for first in range(0, flat.numel(), size):
-            change(first, flat[first : first + size])
+        row = self._still_rows.get(id(tensor))
+        with kept_values([] if row is None else [dense[row]]):
+            for first in range(0, flat.numel(), size):
+                change(first, flat[first : first + size])
         if dense.data_ptr() != values.data_ptr():
             values.copy_(dense)

@@ -88,9 +88,11 @@ class ZerothOrder:
     def _slopes(self, above: Tensor, below: Tensor) -> Tensor:
         return (above - below) / (2 * self.weights.eps)
 
-    def train(self, parameters: Mapping[str, Tensor], groups: Sequence[int]) -> None:
-        """Set the parameters that are trained, and the optimizer's group of each."""
-        weights = Weights(list(parameters.values()), self.eps, self.density)
+    def train(
+        self, parameters: Mapping[str, Tensor], groups: Sequence[int], still_rows: Sequence[int | None] = ()
+    ) -> None:
+        """Set the parameters that are trained, the optimizer's group of each, and its row that must not move, if any."""
+        weights = Weights(list(parameters.values()), self.eps, self.density, still_rows)
         self.settings = Settings(
             tuple(parameters),
             tuple(groups),
@@ -100,6 +102,7 @@ class ZerothOrder:
             weights.eps,
             self.density,
             self.seed,
+            tuple(still_rows),
         )
         self.weights = weights
 

@@ -35,6 +35,7 @@ class Settings:
         eps: See :class:`Weights`.
         density: See :class:`Weights`.
         seed: Seed of the directions.
+        still_rows: See :class:`Weights`.
     """
 
     names: tuple[str, ...]
@@ -45,6 +46,7 @@ class Settings:
     eps: float
     density: float
     seed: int
+    still_rows: tuple[int | None, ...] = ()
 
     def direction(self, step: int, rank: int, sample: int) -> int:
         """The seed of a direction."""
@@ -187,7 +189,9 @@ def checksum(module: nn.Module) -> int:
 
 def _replay(part: _Part, parameters: Mapping[str, Tensor], done: int) -> None:
     settings = part.settings
-    weights = Weights([parameters[name] for name in settings.names], settings.eps, settings.density)
+    weights = Weights(
+        [parameters[name] for name in settings.names], settings.eps, settings.density, settings.still_rows
+    )
     codes = torch.tensor(list(part.codes), dtype=torch.uint8).view(part.steps, settings.ranks, settings.samples)
     since = dict(part.rates)
     rates: Rates = ()
