@@ -17,7 +17,6 @@ AFTER_FITS = AT_IMPORT | {
     "_CheckpointConnector.resume_start",
     "_AcceleratorConnector._check_config_and_set_final_flags",
     "BatchSizeFinder.setup",
-    "Work.wait",
     "tuning._check_scale_batch_size_configuration",
     *(f"DTensor.{name}" for name in ("item", "__float__", "__int__", "__bool__", "data", "__setitem__")),
 }

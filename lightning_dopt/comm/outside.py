@@ -25,7 +25,7 @@ class Tally:
     before: int = 0
     """The part of :attr:`bytes` that earlier fits have sent."""
     waited: float = 0.0
-    """Seconds for which this fit has waited in such collectives, and in those of the user's code."""
+    """Seconds for which this fit has waited in such collectives."""
     thread: int | None = field(default_factory=threading.get_ident)
     """The thread that trains; ``None`` while a wait of it is timed."""
 

@@ -216,22 +216,6 @@ def count_collectives(group: Any) -> int:
         return 0
 
 
-@functools.cache
-def around_blocking_collectives(waiting: Callable[[], AbstractContextManager[None]]) -> None:
-    """Run the wait of each blocking function of ``torch.distributed`` within a context. Torch has no hook for that."""
-    work: Any = dist.distributed_c10d.Work
-    usual = work.wait
-    functions = vars(dist.distributed_c10d)
-
-    def wait(self: Any, *args: Any, **options: Any) -> Any:
-        if sys._getframe(1).f_globals is not functions:
-            return usual(self, *args, **options)
-        with waiting():
-            return usual(self, *args, **options)
-
-    work.wait = wait
-
-
 def is_compiled(module: Any) -> bool:
     """Whether a module was given to the Trainer as the result of ``torch.compile``."""
     return getattr(module, "_compiler_ctx", None) is not None

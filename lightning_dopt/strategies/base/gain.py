@@ -12,7 +12,6 @@ from lightning_dopt.comm import outside
 from lightning_dopt.comm.ledger import Ledger, all_reduce_bytes
 from lightning_dopt.compress import ErrorFeedback, Int8
 from lightning_dopt.engine import Engine
-from lightning_dopt.lightning import _private
 from lightning_dopt.plan import Plan
 from lightning_dopt_command.units import as_bytes
 
@@ -39,11 +38,10 @@ class Gain:
         self._sent = ledger.bytes + ledger.overhead
         self._crossing = ledger.crossing
         self._waited = self._all_waits
-        _private.around_blocking_collectives(outside.waiting)
 
     @property
     def _all_waits(self) -> float:
-        """The seconds of waiting in the plan, in Lightning's collectives and in the user's."""
+        """The seconds of waiting in the plan, and in the strategy's other collectives."""
         return self._ledger.stall_s + outside.tally().waited
 
     def line(
