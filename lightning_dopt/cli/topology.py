@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Sequence
 
@@ -9,12 +10,13 @@ from lightning_dopt import topology
 from lightning_dopt._utils.docstrings import plain
 from lightning_dopt.cli.methods import chosen, grouped
 from lightning_dopt.cli.parsers import OneLine, count, one_line
-from lightning_dopt.cli.weights import FORMS, weights
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files.limits import SPECTRUM_RANKS
 from lightning_dopt.topology import FromFile, NodeRule, Topology
 from lightning_dopt.topology.registry import classes
 from lightning_dopt_command.errors import BadInputError
+
+_WEIGHTS = "'uniform', 'degree' (the number of neighbors), or one number per rank, 'a,b,...'"
 
 
 def show_topology(arguments: Sequence[str]) -> str:
@@ -24,7 +26,7 @@ def show_topology(arguments: Sequence[str]) -> str:
     parser.add_class_arguments(cls, "graph")
     parser.add_argument("-n", type=count, help="world size; by default 8, or that of the file")
     parser.add_argument("--plot", type=str, help="also draw it to this file (.png or .svg)")
-    parser.add_argument("--lambda", type=str, help=f"also compare strategies for weighted ranks: {FORMS}")
+    parser.add_argument("--lambda", type=str, help=f"also compare strategies for weighted ranks: {_WEIGHTS}")
     parser.add_argument(
         "--lambda_rule",
         type=NodeRule,
@@ -46,7 +48,7 @@ def _named(arguments: Sequence[str]) -> tuple[str, Callable[..., object], list[s
     """Return the name and the class of the topology, and its options; a file stands for ``FromFile``."""
     first = "".join(arguments[:1])
     if first in ("-h", "--help"):
-        print("usage: dopt topology FILE [options]   a matrix or a list of edges, as text, .npy or .json")
+        print("usage: dopt topology FILE [options]   a square matrix, as text, .npy or .json")
     if not first.startswith("-") and ("." in first or os.sep in first):
         return first, FromFile, [f"--path={first}", *arguments[1:]]
     return (*chosen("topology", arguments, dict(classes())), list(arguments[1:]))
@@ -60,9 +62,28 @@ def _weighted(graph: Topology, n: int, spec: str, rule: NodeRule) -> str:
     """Report on weighted ranks; errors name ``--lambda``."""
     graph = graph.topology if isinstance(graph, FromFile) else graph
     try:
-        return weighted_text(topology.weighted_report(graph, n, weights(graph, n, spec), rule))  # type: ignore[arg-type]
+        return weighted_text(topology.weighted_report(graph, n, _weights(graph, n, spec), rule))  # type: ignore[arg-type]
     except RefusalError as error:
         raise BadInputError(f"--lambda={spec}: {one_line(str(error))}") from error
+
+
+def _weights(graph: Topology, n: int, given: str) -> list[float]:
+    """Return the weights that ``--lambda`` describes: counts if all are integers, fractions of one otherwise."""
+    if given == "uniform":
+        return [1.0] * n
+    if given == "degree":
+        return [float(max(1, len(graph.neighbors(n, rank)))) for rank in range(n)]
+    try:
+        numbers = [float(word) for word in given.strip("[]").replace(",", " ").split()]
+    except ValueError:
+        raise RefusalError(f"must be {_WEIGHTS}") from None
+    if len(numbers) != n:
+        raise RefusalError(f"has {len(numbers)} numbers for {n} ranks; set one for every rank")
+    if not all(0 < number < math.inf for number in numbers):
+        raise RefusalError("all numbers must be positive and finite")
+    if abs(math.fsum(numbers) - 1) > 1e-6 and not all(number.is_integer() for number in numbers):
+        raise RefusalError(f"sum to {math.fsum(numbers):g}; fractions must sum to 1, only integers (counts) need not")
+    return numbers
 
 
 def summary_text(graph: Topology, n: int) -> str:

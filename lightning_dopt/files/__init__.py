@@ -1,7 +1,7 @@
 r"""Read files as people save them. Each error is one line with the file, the place and the cause.
 
-A file's other numbers decide whether ``1,200`` is 1200 or 1.2. If they leave it open, it is 1.2 in a table with semicolons and
-in a topology. It is 1200 in the weights of ranks, and is refused in a log.
+A file's other numbers decide whether ``1,200`` is 1200 or 1.2. If they leave it open, it is 1.2 in a table with semicolons, and
+is refused elsewhere.
 
 Configurations
 --------------
@@ -13,31 +13,11 @@ Configurations
 | ``None`` | null, for an option that takes it |
 | ``none`` | the same, but text for options of the model and the data that take text, such as ``reduction: none`` |
 | ``codec: none``, ``codec: None`` | no compression; ``codec: null`` is the method's default |
-| ``010`` | 8, as YAML has it, with a warning |
+| ``010`` | refused, since YAML would read 8 |
 | a checkpoint after ``-c`` | refused; use ``--ckpt_path`` |
 
-Values on the command line, and files that a configuration names, are read in the same way.
-
-Topologies
-----------
-
-```sh
-dopt topology graph.csv --lambda samples.csv
-```
-
-The command and ``FromFile(path)`` take text (``.txt``, ``.csv``, ``.tsv``, ``.dat``, ``.edges``, ``.edgelist``), ``.npy`` and
-``.json``. In text, ``#`` begins a comment.
-
-| layout | meaning |
-|---|---|
-| a symmetric matrix of zeros and ones | an adjacency matrix; its diagonal is ignored |
-| another square matrix | a mixing matrix; ``0.333`` is read as ``1/3``, with a warning, if rows then sum to one |
-| a matrix with labels, as from pandas or R | numbers as labels are the ranks; with names, the ranks follow the rows |
-| two ranks in each row, or networkx's node-link JSON | edges, each both ways. Ranks count from 0, or from 1 if there is no 0. A third column must have equal weights |
-
-Give a list of edges a header of words, such as ``source,target``, or none: ``0,1`` is an edge.
-
-``--lambda`` takes counts, or fractions that sum to one: in a row, in a column, or in a column next to the ranks or their names.
+Values on the command line, and files that a configuration names, are read in the same way. A text or a path stays as it was
+typed, apart from ``null`` and ``None``. ``[a, b]`` is a list if the option takes one and no such path exists.
 
 Logs
 ----
@@ -101,7 +81,6 @@ assert list(map(NumberStyle.of(shares, table.delimiter).read, shares)) == [0.25,
 """  # noqa: E501  rows of tables cannot be broken
 
 from lightning_dopt.files.folders import is_hidden, walk
-from lightning_dopt.files.grids import Grid, read_grid
 from lightning_dopt.files.numbers import NumberStyle
 from lightning_dopt.files.tables import Table, read_table
 from lightning_dopt.files.text import (
@@ -122,7 +101,6 @@ __all__ = [
     "CutOffError",
     "EncodingError",
     "FileError",
-    "Grid",
     "NumberStyle",
     "Table",
     "check_yaml",
@@ -130,7 +108,6 @@ __all__ = [
     "is_hidden",
     "lines",
     "read_bytes",
-    "read_grid",
     "read_table",
     "read_text",
     "read_yaml",

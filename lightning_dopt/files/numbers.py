@@ -54,11 +54,6 @@ class NumberStyle:
         return found[self.decimal or "."]
 
 
-def is_number(cell: str) -> bool:
-    """Check whether a cell has a number in some style."""
-    return NumberStyle(".").read(cell) is not None
-
-
 def _readings(cell: str) -> dict[str, float]:
     """Return the value of a cell for each decimal mark with which it is a number."""
     text = cell.strip().translate(_PLAIN)

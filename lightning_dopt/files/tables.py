@@ -165,13 +165,14 @@ def _rows(file: File, table: Table, rest: Iterable[str], keep_spaces: bool) -> I
 
     reader = csv.reader(map(noted, rest), delimiter=table.delimiter, strict=True, skipinitialspace=True)
     number = table.line + 1
-    warned = False
+    doubt, needs_quotes = "", False
     try:
         for cells in reader:
-            if not warned and _look_like_rows(row, table):
-                message = f"{file}, line {number}: quotes join {len(row)} lines that look like rows into one"
-                warnings.warn(f"{message}; if they are rows, put that text in quotes and double its own", stacklevel=1)
-                warned = True
+            if _look_like_rows(row, table):
+                doubt = doubt or f"{file}, line {number}: quotes join {len(row)} lines that look like rows into one"
+            elif not needs_quotes:
+                # Such a cell shows that the file's writer has put the quotes there.
+                needs_quotes = len(row) > 1 or table.delimiter in "".join(cells)
             repeats = (
                 table.line
                 and cells
@@ -185,6 +186,10 @@ def _rows(file: File, table: Table, rest: Iterable[str], keep_spaces: bool) -> I
     except csv.Error as error:
         kind = CutOffError if not table.ends_line and number == table.line + reader.line_num else FileError
         raise kind(f"{file}, line {number}: a quote is not closed, or not doubled in a text ({error})") from error
+    if doubt and not needs_quotes:
+        raise FileError(
+            f"{doubt}; if they are rows, put that text in quotes and double its own, else save the table as JSONL"
+        )
 
 
 def _with_spaces(cells: list[str], row: list[str], delimiter: str) -> list[str]:

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import bz2
-import codecs
-import gzip
 import io
-import lzma
+import json
 import os
 import re
-import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TextIO
+
+from fsspec.compression import compr
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.files.terminal import printable
@@ -24,7 +22,8 @@ COMPRESSED = (".gz", ".bz2", ".xz", ".zst", ".zstd")
 """Extensions of compressed files. Readers recognize compression by the content."""
 
 
-def _open_zstandard(stream: io.BufferedReader) -> io.BufferedReader:
+def _open_zstandard(stream: io.BufferedReader, mode: str) -> io.BufferedReader:
+    """fsspec would need a further package, and the recipes have pyarrow."""
     try:
         import pyarrow
     except ImportError as error:
@@ -33,17 +32,10 @@ def _open_zstandard(stream: io.BufferedReader) -> io.BufferedReader:
 
 
 _OPENERS: dict[bytes, Callable[..., Any]] = {
-    rb"\x1f\x8b\x08": gzip.open,
-    rb"BZh\d1AY": bz2.open,
-    rb"\xfd7zXZ": lzma.open,
+    rb"\x1f\x8b\x08": compr["gzip"],
+    rb"BZh\d1AY": compr["bz2"],
+    rb"\xfd7zXZ": compr["xz"],
     rb"\x28\xb5\x2f\xfd|[P-_]\*M\x18": _open_zstandard,  # pzstd begins with a frame to skip
-}
-_MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32",  # before UTF-16, which begins with the same bytes
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-    codecs.BOM_UTF8: "utf-8",
 }
 _NOT_TEXT = {
     rb"PK\x03\x04.{26}[^\0]*/data\.pkl|\x80[\x02-\x05][\x8a\x95}]|.{4}\0{4}\{\"": (
@@ -54,6 +46,8 @@ _NOT_TEXT = {
     rb"\{\\rtf": "is rich text (RTF); save it as plain text",
 }
 _START = 512
+_MARKED = "surrogateescape"
+"""Bad bytes become marks, so that a refusal can name their line."""
 _UNDECODED = re.compile("[\udc80-\udcff]")
 
 
@@ -111,13 +105,15 @@ def lines(file: File, encoding: str | None = None, *, longest: int = -1) -> Iter
             number += line.endswith("\n")
 
 
-def read_text(file: File, encoding: str | None = None, size: int = -1) -> str:
+def read_text(file: File, encoding: str | None = None, size: int = -1, *, errors: str = _MARKED) -> str:
     """Return the :func:`lines` of a file as one text, or its first ``size`` characters.
+
+    With ``errors="replace"``, bytes of another encoding are replaced, and not refused.
 
     Raises:
         FileError: see :func:`lines`.
     """
-    with _text(file, encoding) as stream:
+    with _text(file, encoding, errors) as stream:
         text = stream.read(size + 1 if size >= 0 else -1)  # one more for a byte order mark
         return _checked(text, file, 1, stream.encoding)[: size if size >= 0 else None]
 
@@ -145,34 +141,27 @@ def _binary(file: File) -> Iterator[io.BufferedReader]:
             stream = stack.enter_context(Path(file).expanduser().open("rb"))
             start = stream.peek(_START)
             opener = next((opener for magic, opener in _OPENERS.items() if re.match(magic, start)), None)
-            yield stream if opener is None else stack.enter_context(opener(stream))
+            yield stream if opener is None else stack.enter_context(opener(stream, mode="rb"))
     except EOFError as error:
         raise CutOffError(f"{file}: cannot be read: {first_line(error)}") from error
-    except (OSError, zlib.error, lzma.LZMAError) as error:
+    except (FileError, UnicodeError, MemoryError):
+        raise
+    except Exception as error:  # each library of compression has errors of its own
         raise FileError(f"{file}: cannot be read: {getattr(error, 'strerror', '') or first_line(error)}") from error
 
 
 @contextmanager
-def _text(file: File, encoding: str | None) -> Iterator[TextIO]:
+def _text(file: File, encoding: str | None, errors: str = _MARKED) -> Iterator[TextIO]:
     with _binary(file) as stream:
         start = stream.peek(_START)[:_START]
         for magic, cause in _NOT_TEXT.items():
             if re.match(magic, start, re.DOTALL):
                 raise FileError(f"{file}: {cause}")
+        found = json.detect_encoding(start)
+        chosen = encoding if encoding and found == "utf-8" else found.removesuffix("-sig")
         try:
-            # Bad bytes become marks, so that _checked() can name their line.
-            with io.TextIOWrapper(stream, _encoding(start, encoding), errors="surrogateescape") as text:
+            with io.TextIOWrapper(stream, chosen, errors=errors) as text:
                 yield text
         except UnicodeError as error:
             kind = CutOffError if "truncated" in str(error) else EncodingError
             raise kind(f"{file}: cannot be read: {first_line(error)}") from error
-
-
-def _encoding(start: bytes, given: str | None) -> str:
-    marked = next((name for mark, name in _MARKS.items() if start.startswith(mark)), given)
-    if marked is not None:
-        return marked
-    start = start[:64].rstrip(b"\0")
-    if start[1::2].count(0) > len(start) / 4:  # in UTF-16, every second byte of ASCII is zero
-        return "utf-16-le"
-    return "utf-16-be" if start[::2].count(0) > len(start) / 4 else "utf-8"

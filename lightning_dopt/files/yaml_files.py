@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import warnings
 from typing import Any
 
 import yaml
@@ -131,7 +130,7 @@ def _check_keys(node: Any, name: str, path: tuple[str, ...], seen: dict[tuple[st
     elif isinstance(node, yaml.ScalarNode):
         if node.tag.endswith(":int") and re.fullmatch(r"0+[1-7][0-7]+", node.value):
             place = f"{name}, line {node.start_mark.line + 1}"
-            warnings.warn(f"{place}: {node.value} means {int(node.value, 8)} in YAML; omit the zero", stacklevel=2)
+            raise FileError(f"{place}: {node.value} means {int(node.value, 8)} in YAML; omit the zero, or quote a text")
     else:
         own: dict[tuple[str, str], tuple[Any, Any]] = {}
         for key, value in node.value:

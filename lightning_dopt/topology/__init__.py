@@ -39,7 +39,7 @@ Custom graphs
 | lists of neighbors, networkx | ``FromAdjacency(links)``, ``FromAdjacency.from_networkx(graph)`` |
 | one-way links, networkx | ``Directed(links)``, ``Directed.from_networkx(graph)`` |
 | a mixing matrix | ``FromMatrix(entries)`` |
-| a file with a matrix or a list of edges | ``FromFile(path)``; ``dopt topology FILE`` shows its properties |
+| a file with a matrix | ``FromFile(path)``; ``dopt topology FILE`` shows its properties |
 | code | a subclass of ``Topology`` |
 
 A mixing matrix needs rows that sum to one, a positive diagonal, and a path between all ranks. ``check_matrix`` returns a

@@ -2,33 +2,38 @@
 
 from __future__ import annotations
 
+import io
+import json
+import warnings
 from pathlib import Path
 
+import numpy as np
+
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.files import FileError, Grid, read_grid, suffix
-from lightning_dopt.topology._file_layouts import links_in, matrix_in, unrounded
+from lightning_dopt.files import FileError, first_line, read_bytes, read_text, suffix
 from lightning_dopt.topology.custom import FromAdjacency, FromMatrix
 from lightning_dopt.topology.weights import SameLimit, UndirectedGraph, WeightRule
 
-_SUFFIXES = (".txt", ".csv", ".npy", ".json", ".tsv", ".dat", ".edges", ".edgelist")
+_SUFFIXES = (".txt", ".csv", ".npy", ".json", ".tsv", ".dat")
+_CONVERT = "write it with numpy.savetxt, without labels; networkx.to_numpy_array(graph) gives that of a graph"
 _EXACT = 1e-6
 
 
 class FromFile(SameLimit):
-    """A custom graph or mixing matrix, read from a file with ``n`` rows of ``n`` numbers, or with a list of edges.
+    """A custom graph or mixing matrix, read from a file with ``n`` rows of ``n`` numbers.
 
     A symmetric matrix of zeros and ones is an adjacency matrix, see :class:`FromAdjacency`. Other matrices are mixing
-    matrices with rows that sum to one, see :class:`FromMatrix`. An edge is a row of two ranks, and links them both ways.
+    matrices with rows that sum to one, see :class:`FromMatrix`.
     The file is read once, when the topology is created; each process that creates it needs the same file.
 
     Args:
-        path: ``.txt``, ``.csv``, ``.tsv``, ``.dat``, ``.edges`` or ``.edgelist`` (text, with or without names for rows
-            and columns), ``.npy`` (a two-dimensional numpy array) or ``.json`` (a list of rows); also compressed.
+        path: ``.txt``, ``.tsv``, ``.dat`` or ``.csv`` (numbers alone, as ``numpy.savetxt`` writes them), ``.npy`` (a
+            two-dimensional numpy array) or ``.json`` (a list of rows); also compressed.
         weights: the weight rule of an adjacency matrix, see :class:`~lightning_dopt.topology.UndirectedGraph`; must be
             ``None`` for a mixing matrix. ``None`` means ``"metropolis"``.
 
     Raises:
-        ValueError: a file that is missing, unreadable or has another format; neither a square matrix nor edges; a
+        ValueError: a file that is missing, unreadable or has another format; no square matrix; a
             graph that is not connected; rows that do not sum to one; ``weights`` for a mixing matrix.
     """
 
@@ -37,7 +42,7 @@ class FromFile(SameLimit):
         self.weights = weights
         owner = f"FromFile(path={self.path!r})"
         try:
-            self.topology = _made(_read(self.path), weights, owner)
+            self.topology = _made(_read(self.path), weights)
         except ValueError as error:
             raise FileError(f"{owner}: {str(error).removeprefix(self.path).lstrip(',: ')}") from None
         self.directed = self.topology.directed
@@ -60,10 +65,7 @@ class FromFile(SameLimit):
         return self.topology.is_mean(n)
 
 
-def _made(grid: Grid, weights: WeightRule | None, owner: str) -> UndirectedGraph | FromMatrix:
-    rows = matrix_in(grid)
-    if rows is None:
-        return FromAdjacency(links_in(grid), weights or "metropolis")
+def _made(rows: list[list[float]], weights: WeightRule | None) -> UndirectedGraph | FromMatrix:
     ranks = range(len(rows))
     if all(value in (0, 1) for row in rows for value in row) and rows != [[1]]:
         for i in ranks:
@@ -78,7 +80,6 @@ def _made(grid: Grid, weights: WeightRule | None, owner: str) -> UndirectedGraph
         )
     if weights is not None:
         raise RefusalError(f"weights={weights!r} is only for adjacency matrices, but the file contains a mixing matrix")
-    rows = unrounded(rows, owner)
     _check_sums(rows)
     return FromMatrix(rows)
 
@@ -93,12 +94,29 @@ def _check_sums(rows: list[list[float]]) -> None:
         )
 
 
-def _read(path: str) -> Grid:
+def _read(path: str) -> list[list[float]]:
     if suffix(path) not in _SUFFIXES:
-        raise RefusalError(f"the file name must end in {', '.join(_SUFFIXES)}")
+        raise RefusalError(f"the file name must end in {', '.join(_SUFFIXES)}, and it must hold a matrix; {_CONVERT}")
     if not Path(path).expanduser().is_file():
         raise RefusalError(f"no such file; relative paths start at {Path.cwd()}")
-    grid = read_grid(path, decimal=",")  # no weight is in the thousands
-    if not grid.rows:
-        raise RefusalError("the file is empty; it needs one row for each rank")
-    return grid
+    try:
+        matrix = _array(path)
+    except FileError:
+        raise
+    except (ValueError, TypeError, EOFError, MemoryError, OverflowError, RecursionError) as error:
+        cause = first_line(error).partition("; use `usecols`")[0].rstrip(".")
+        raise RefusalError(f"is no matrix of numbers ({cause}); {_CONVERT}") from error
+    if not matrix.size or matrix.shape != (len(matrix),) * 2:
+        raise RefusalError(f"must hold a square matrix, but has the shape {matrix.shape}; {_CONVERT}")
+    rows: list[list[float]] = matrix.tolist()
+    return rows
+
+
+def _array(path: str) -> np.ndarray:
+    if suffix(path) == ".npy":
+        return np.atleast_2d(np.load(io.BytesIO(read_bytes(path)), allow_pickle=False)).astype(float)
+    if suffix(path) == ".json":
+        return np.array(json.loads(read_text(path)), float, ndmin=2)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # of an empty file, which is refused
+        return np.loadtxt(read_text(path).splitlines(), delimiter="," if suffix(path) == ".csv" else None, ndmin=2)

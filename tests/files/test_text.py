@@ -8,7 +8,17 @@ import re
 import pytest
 import torch
 
-from lightning_dopt.files import CutOffError, FileError, NumberStyle, lines, read_text, read_yaml, suffix, walk
+from lightning_dopt.files import (
+    CutOffError,
+    FileError,
+    NumberStyle,
+    lines,
+    read_table,
+    read_text,
+    read_yaml,
+    suffix,
+    walk,
+)
 from tests.support.saved import SAVED, write
 
 TEXT = "size: Größe\n\nlast: 1\n"
@@ -84,3 +94,23 @@ def test_a_folder_without_hidden_files_and_circles(tmp_path):
         write(root / name, "")
     (root / "b" / "up").symlink_to(root)
     assert [(file.name, suffix(file)) for file in walk(root)] == [("a.txt", ".txt"), ("A.TXT.gz", ".txt")]
+
+
+JOINED = 'text,label\n"a,0\nb,1\nc,0\nd",1\n'
+
+
+def test_quotes_that_may_join_rows_are_refused_unless_the_file_shows_its_quoting(tmp_path):
+    with pytest.raises(FileError, match="line 2: quotes join 4 lines"):
+        list(read_table(write(tmp_path / "a.csv", JOINED), bool).rows)
+    table = read_table(write(tmp_path / "a.csv", JOINED + '"yes, sir",0\n'), bool)
+    assert [cells for _, cells in table.rows] == [["a,0\nb,1\nc,0\nd", "1"], ["yes, sir", "0"]]
+
+
+def test_a_number_that_yaml_would_read_as_octal_is_refused(tmp_path):
+    with pytest.raises(FileError, match="line 2: 010 means 8 in YAML"):
+        read_yaml(write(tmp_path / "a.yaml", "a: 007\nb: 010\n"))
+    assert read_yaml(write(tmp_path / "a.yaml", "a: 007\nb: '010'\n")) == {"a": 7, "b": "010"}
+
+
+def test_bytes_of_another_encoding_can_be_replaced(tmp_path):
+    assert read_text(write(tmp_path / "a.txt", "café".encode("cp1252")), errors="replace") == "caf\ufffd"

@@ -678,16 +678,15 @@ def dopt(capsys: pytest.CaptureFixture[str], *words: str) -> str:
 
 
 @pytest.mark.slow
-def test_the_command_line_reports(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_command_line_reports(capsys: pytest.CaptureFixture[str]) -> None:
     text = dopt(capsys, "star", "-n", "16", "--lambda", "degree", "--lambda-rule", "paper")
     assert re.search(r"own rate per round +0\.9375 +0\.8\n", text)
     assert "sqrt(max / min) = 3.873" in text
     assert "Weighted mixing (II) has the better bound (Theorem 7.1: gap 0.2 against 0.0399)" in text
     assert "Weights are equal" in dopt(capsys, "ring", "-n", "5", "--lambda", "uniform")
-    (tmp_path / "counts.txt").write_text("10 20\n30, 40\n")
     shares = dopt(capsys, "ring", "-n", "4", "--lambda=0.1,0.2,0.3,0.4")
     assert re.search(r"own rate per round +0\.333333 +0\.590823\n", shares)
-    assert dopt(capsys, "ring", "-n", "4", "--lambda", str(tmp_path / "counts.txt")) == shares
+    assert dopt(capsys, "ring", "-n", "4", "--lambda", "10 20\n30, 40\n") == shares
     assert dopt(capsys, "ring", "-n", "4", "--lambda", "1,2,3,4") == shares
 
 

@@ -233,17 +233,21 @@ def test_files(tmp_path: Path, suffix: str) -> None:
 @pytest.mark.parametrize(
     ("name", "text", "message"),
     [
-        ("a.txt", "", r"the file is empty; it needs one row for each rank"),
-        ("a.txt", "0 1\n1", r"must be a square matrix or a list of edges, but line 2 has 1 numbers, line 1 has 2"),
-        ("a.txt", "0 x\n1 0", r"line 1: 'x' is no number"),
-        ("a.json", "[[0, 1", r"must contain rows of numbers; Expecting .*"),
-        ("a.json", "[1, 2]", r"must be a square matrix, or a list of edges .*, but has 2 rows of 1 numbers"),
-        ("a.npy", "not numpy", r"must contain rows of numbers; .*"),
+        ("a.txt", "", r"must hold a square matrix, but has the shape \(0, .*"),
+        ("a.txt", "0 1\n1", r"is no matrix of numbers \(the number of columns changed from 2 to 1 at row 2\); .*"),
+        ("a.txt", "0 x\n1 0", r"is no matrix of numbers \(could not convert string 'x' .*"),
+        ("a.json", "[[0, 1", r"is no matrix of numbers \(Expecting .*"),
+        ("a.json", "[1, 2]", r"must hold a square matrix, but has the shape \(1, 2\); .*"),
+        ("a.npy", "not numpy", r"is no matrix of numbers .*"),
         ("a.csv", "0,1,0\n1,0,0\n0,0,0", r".*is not connected; add links"),
         ("a.csv", "0,1,0\n0,0,1\n1,0,0", r"an adjacency matrix must be symmetric, .* use Directed for one-way links"),
         ("a.csv", "0.5,0.4\n0.5,0.5", r"FromMatrix: row 0 sums to 0.9; every row must sum to 1"),
         ("a.csv", "0.5,0.25\n0.5,0.75", r"row 0 sums to 0.75 but every column to 1; .*; transpose the matrix"),
-        ("a.xls", "0 1\n1 0", r"the file name must end in .txt, .csv, .npy, .json, .tsv, .dat, .edges, .edgelist"),
+        (
+            "a.xls",
+            "0 1\n1 0",
+            r"the file name must end in .txt, .csv, .npy, .json, .tsv, .dat, and it must hold a matrix; .*",
+        ),
     ],
 )
 def test_refused_files(tmp_path: Path, name: str, text: str, message: str) -> None:

@@ -10,7 +10,6 @@ from pathlib import Path
 from lightning_dopt.cli.report_page.run import Series
 from lightning_dopt.files import (
     CutOffError,
-    EncodingError,
     FileError,
     NumberStyle,
     Table,
@@ -99,10 +98,7 @@ def continued(earlier: Metrics, later: Metrics) -> Metrics:
 
 
 def _from_table(file: Path) -> Metrics:
-    try:
-        table, rows = _read(file, None)
-    except EncodingError:  # of a spreadsheet; digits are the same in all of its encodings
-        table, rows = _read(file, "latin-1")
+    table, rows = _read(file)
     style = NumberStyle.of((cell for _, cells in rows for cell in cells if cell), table.delimiter)
     names = _names(file, table.line, table.header)
     points: dict[str, list[tuple[int, float]]] = {}
@@ -135,9 +131,9 @@ def _from_table(file: Path) -> Metrics:
     return {name: _series(found) for name, found in points.items()}
 
 
-def _read(file: Path, encoding: str | None) -> tuple[Table, _Rows]:
+def _read(file: Path) -> tuple[Table, _Rows]:
     """Read the rows that are complete."""
-    table = read_table(file, _is_header, encoding)
+    table = read_table(file, _is_header)
     if not table.header:
         raise FileError(f"{file}: is empty")
     if not _is_header(table.header):
