@@ -42,7 +42,7 @@ def llama(width: int = 128, hidden: int = 344) -> nn.Module:
 
 
 def converted() -> nn.Module:
-    return lowrank.convert(llama(), "diagonal", rank=0.25)
+    return lowrank.convert(llama(), "diagonal", rank=0.25, init="random")
 
 
 @functools.cache

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -48,7 +48,7 @@ class LowRank(Callback):
     .. code-block:: python
 
         Trainer(callbacks=[LowRank(rank=0.5, method="factored", init="svd")])  # from pretrained weights
-        Trainer(callbacks=[LowRank(rank=0.25, method="diagonal")])  # from scratch
+        Trainer(callbacks=[LowRank(rank=0.25, method="diagonal", init="random")])  # from scratch
 
     Works for fit, validate, test and predict, with resumed runs, and with every strategy that trains whole models. A
     module is converted only once. Without ``merge``, checkpoints have the weights of the converted module; ``load`` loads
@@ -64,20 +64,22 @@ class LowRank(Callback):
         budget: Instead of ``rank``: the number of parameters, or below 1 their share of those of the dense model.
         profile: How ``budget`` is spread: ``"uniform"``, or ``"middle"`` for larger ranks in the middle blocks.
         init: ``"random"`` starts from scratch, and ``"svd"`` from the factors that change each pretrained layer's output least.
-            ``None`` starts a new model from scratch, and refuses a trained one.
+            It is required, unless no weight is lost: under LoRA and Grass, with ``ckpt_path``, and for merged weights.
         factor_lr: The learning rate of the factors, as a share of that of their group in the optimizer. Unless it is 1, they get
             groups of their own, after all others.
         calibration_batches: The training batches of each rank on which ``init="svd"`` looks at the layers' outputs. With 0 it
             approximates the weights alone, which loses much more.
         merge: Whether checkpoints have dense weights, and the module dense layers after a fit, so that both load without this
             package. A further fit continues with the factors. ``None`` means yes for ``"diagonal"``, and no for other methods.
+        convert_copies: Whether a frozen copy of the network starts from scratch with it, as a target network or a moving average
+            must. With ``False`` it keeps its weights, as the teacher of a distillation must. A module with such a copy needs it.
 
     Raises:
         ValueError: an argument that ``convert`` refuses; a module that was converted with other options before; ReLoRA with a plan
             that sends parameters, since restarts change weights that are not sent, or with shards or stages;
             Grass likewise, and with corrections, late or lost ranks, or differential privacy;
             ``merge`` with layers that equal no matrix, or with shards;
-            when training starts, an optimizer with state for the dense weights, or trained weights without ``init``;
+            when training starts, an optimizer with state for the dense weights, or a missing ``init`` or ``convert_copies``;
             during the fit, a factor with a gradient and no optimizer, or a write into a computed ``weight``.
             After the first step, the run is saved before that, as ``refused*.ckpt`` in ``default_root_dir``.
     """
@@ -95,6 +97,7 @@ class LowRank(Callback):
         factor_lr: float = 1.0,
         calibration_batches: int = 16,
         merge: bool | None = None,
+        convert_copies: bool | None = None,
     ) -> None:
         self.rank, self.method, self.blocks, self.targets = rank, lowrank.method(method), blocks, targets
         self.budget, self.profile = budget, profile
@@ -103,11 +106,15 @@ class LowRank(Callback):
         self.factor_lr = check_float("LowRank", "factor_lr", factor_lr, 0.0, open_low=True)
         self.calibration_batches = check_int("LowRank", "calibration_batches", calibration_batches, 0)
         self.merge = None if merge is None else check_flag("LowRank", "merge", merge)
+        self.convert_copies = (
+            None if convert_copies is None else check_flag("LowRank", "convert_copies", convert_copies)
+        )
         if merge and not self.method.equals_matrix:
             raise RefusalError(
                 f"LowRank(merge=True): a layer of {type(self.method).__name__} is no matrix; use method='diagonal'"
             )
         self._has_default_method = method is _DEFAULT_METHOD
+        self._undecided: dict[str, str] = {}
         self._first_step = 0
         self._without_optimizer: dict[str, torch.Tensor] = {}
         self._refusal = ""
@@ -206,13 +213,16 @@ class LowRank(Callback):
         weights = report.count(module.parameters())
         request = Request(self.method, self.blocks, self.targets, self.rank, self.budget, self.profile)
         from_scratch = self.init != "svd" and not self.method.keeps_weights
-        start = Start(module, choose(module, request), from_scratch)
+        start = Start(module, choose(module, request), from_scratch and self.convert_copies is not False)
         chosen = list(start.chosen.values())
         link = link_of(trainer)
         shapes_of_run = link.shapes if link is not None and stage == "fit" else None
         # A checkpoint or a hosted run replaces the weights anyway.
         init = (self.init or "random") if path is not None or shapes_of_run else self.init
         check(module, self.method, chosen, init, start.recovered)
+        self._undecided = start.discarded if self.convert_copies is None else {}
+        if path is None:
+            self._refuse_undecided(converted=())
         if path is not None and trainer.strategy.restore_checkpoint_after_setup:
             # Such a strategy loads the weights too late for them to bring their own layers.
             chosen = low_rank_files.conversions_at(path, module, self._has_options) or chosen
@@ -237,6 +247,22 @@ class LowRank(Callback):
             line += "; method='diagonal' learned better than this default in our runs"
         for each in (line, *lines):
             rank_zero_info(each)
+
+    def _refuse_undecided(self, converted: Collection[str]) -> None:
+        """Refuse to discard a copy of a network on a guess. A checkpoint that has ``converted`` it decides too."""
+        for path in sorted(self._undecided.keys() - converted):
+            raise RefusalError(
+                f"LowRank: {path} is a copy of {self._undecided[path]}; pass convert_copies=True if it follows that, as a target "
+                "network or a moving average does, or convert_copies=False if it is a trained reference"
+            )
+        self._undecided = {}
+
+    def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Refuse a checkpoint that neither has converted a copy of the network nor holds its weights."""
+        saved = in_checkpoints.conversions_in(checkpoint, checkpoint.get(EXPORT_KEY))
+        names = checkpoint.get("state_dict", ())
+        dense = {path for path in self._undecided if any(name.startswith(f"{path}.") for name in names)}
+        self._refuse_undecided(dense | {each["blocks"] for each in saved})
 
     @property
     def _merges(self) -> bool:

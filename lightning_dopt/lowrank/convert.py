@@ -22,7 +22,6 @@ from lightning_dopt.lowrank.method import RECORD, FactoredLinear, Method, replac
 from lightning_dopt.lowrank.ranks import Rank, TargetLayer
 from lightning_dopt.lowrank.registry import from_data
 from lightning_dopt.lowrank.registry import method as named
-from lightning_dopt.lowrank.trained import first_trained
 
 __all__ = ["Conversion", "apply", "check", "check_init", "conversions", "convert", "convert_as"]
 
@@ -43,8 +42,8 @@ def convert(
     Linear layers get the method's layer. Convolutions, stacked experts and whatever else it cannot serve get plain factors.
     Frozen and tied weights stay as they are. So do the first layer and the head of a network, and layers that would not shrink.
 
-    The new layers start from scratch, unless ``init="svd"`` is given (LoRA and Grass keep the weights). Random numbers come from
-    torch's generator of the device, as for any initialization. A model on the meta device stays there.
+    ``init`` says how the new layers start (LoRA and Grass keep the weights). Random numbers come from
+    torch's generator of the device, as for any initialization. A model on the meta device stays there, and needs no ``init``.
 
     Args:
         model: The model.
@@ -59,7 +58,7 @@ def convert(
             model. The largest ranks within the budget are used.
         profile: Distribution of ``budget``: ``"uniform"``, or ``"middle"``: larger ranks in the middle blocks, smaller ones at
             both ends, which the CR-Net paper recommends (the exact shape is ours).
-        init: ``"random"`` discards the weights. ``None`` does so for a new model, and refuses a trained one.
+        init: ``"random"`` discards the weights; use it for a new model, and before you load saved factors.
             ``"svd"`` starts each layer as the best approximation of its weight. It needs layers that equal a matrix.
             A warning says if the error is large. The callback ``LowRank`` also looks at data, and keeps much more.
 
@@ -67,7 +66,7 @@ def convert(
         The model.
 
     Raises:
-        ValueError: an argument out of range, a model in which nothing can be converted, or trained weights without ``init``.
+        ValueError: an argument out of range, a model in which nothing can be converted, or weights to replace without ``init``.
     """
     request = Request(named(method), blocks, targets, rank, budget, profile)
     check_init(request.method, init)
@@ -81,7 +80,7 @@ def convert(
 def check(
     model: nn.Module, method: Method, chosen: list[Conversion], init: str | None, kept: Collection[str] = ()
 ) -> None:
-    """Refuse conversions that would lose trained weights. The layers that are ``kept`` lose nothing."""
+    """Refuse conversions that would discard weights unasked. The layers that are ``kept`` lose nothing."""
     low = [Matrix.at(model, path) for path, rank in ranks_of(chosen).items() if rank]
     if init == "svd" and any(matrix.weight.is_meta for matrix in low):
         raise RefusalError("convert(init='svd'): the weights are on the meta device; load them first")
@@ -90,10 +89,12 @@ def check(
             "LowRank: nothing is saved, since no layer between the first and the last would become smaller; lower the rank or "
             "the budget, or name layers with targets="
         )
-    if init is None and not method.keeps_weights and (path := first_trained(model, chosen, kept)):
+    # Nothing records whether a tensor was trained, so only the caller knows.
+    lost = (each for each in low if each.path not in kept and not each.weight.is_meta and each.weight.any())
+    if init is None and not method.keeps_weights and (first := next(lost, None)):
         raise RefusalError(
-            f"LowRank: {path} seems to be trained; approximate the weights with method='factored', init='svd', keep them with "
-            "method='lora', or discard them with init='random'"
+            f"LowRank: needs init, since it replaces weights such as {first.path}; for a new model pass init='random', which "
+            "discards them; approximate trained ones with method='factored', init='svd', or keep them with method='lora'"
         )
 
 

@@ -9,7 +9,6 @@ from lightning_dopt.lowrank import _private, recovery, report
 from lightning_dopt.lowrank.choice import Conversion, Request, ranks_of
 from lightning_dopt.lowrank.convert import apply
 from lightning_dopt.lowrank.matrices import Matrix, joined
-from lightning_dopt.lowrank.trained import first_trained
 
 _PROBES = 3
 """A stack was not merged if so many of its first layers were not. A single one may have been edited or still be zero."""
@@ -21,18 +20,20 @@ class Start:
     Args:
         model: The model.
         chosen: The conversions of a request.
-        from_scratch: Whether that request discards the weights.
+        adds_copies: Whether a copy that the request does not name may lose its weights together with its original.
 
     Attributes:
         chosen: The conversion of each stack, and of each of its copies.
         recovered: The factors that were found, by the path of their layer.
+        discarded: The original of each such copy.
     """
 
-    def __init__(self, model: nn.Module, chosen: list[Conversion], from_scratch: bool) -> None:
+    def __init__(self, model: nn.Module, chosen: list[Conversion], adds_copies: bool) -> None:
         self._model = model
         self._originals: dict[str, str] = {}
         """The stack that each copy follows."""
         self.recovered: dict[str, recovery.Recovered] = {}
+        self.discarded: dict[str, str] = {}
         self.chosen = {each["blocks"]: each for each in chosen}
         layouts = report.layouts(model)
         for each in chosen:
@@ -43,10 +44,8 @@ class Start:
             alike = [path for path, layout in layouts.items() if layout == layouts[stack] and path not in taken]
             found = self._recover(each, stack)
             self.recovered |= found
-            # The copy of a pretrained network may be a reference, as in distillation, and must keep what it knows.
-            may_add = bool(found) or (from_scratch and bool(alike) and first_trained(model, chosen) is None)
             for path in alike:
-                if may_add or path in self.chosen:
+                if found or adds_copies or path in self.chosen:
                     self._follow(each, path, len(found))
 
     def _recover(self, conversion: Conversion, original: str) -> dict[str, recovery.Recovered]:
@@ -83,6 +82,8 @@ class Start:
             self.recovered |= found
         elif not all(torch.equal(first.weight, copy.weight.to(first.weight)) for first, copy in pairs):
             return
+        elif path not in self.chosen:
+            self.discarded[path] = original["blocks"]
         self.chosen[path] = own
         self._originals[path] = original["blocks"]
 

@@ -23,7 +23,7 @@ trainer:
       outer_step: true
   callbacks:
     - class_path: lightning_dopt.callbacks.LowRank
-      init_args: {rank: 0.25, method: diagonal}
+      init_args: {rank: 0.25, method: diagonal, init: random}
 model:
   class_path: lightning_dopt.recipes.llm.ByteGPT
   init_args: {n_layer: 4, n_head: 4, n_embd: 128, context: 64, lr: 3e-3, warmup_steps: 40}

@@ -25,6 +25,7 @@ trainer:
       init_args:
         rank: 512
         blocks: layers
+        init: random
         factor_lr: 0.25
         method: {class_path: lightning_dopt.lowrank.CRNet, init_args: {recompute: inverse}}
 model:

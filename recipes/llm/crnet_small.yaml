@@ -24,7 +24,7 @@ trainer:
       codec: {class_path: lightning_dopt.Int8}
   callbacks:
     - class_path: lightning_dopt.callbacks.LowRank
-      init_args: {rank: 0.25, blocks: blocks, factor_lr: 0.25}
+      init_args: {rank: 0.25, blocks: blocks, init: random, factor_lr: 0.25}
 model:
   class_path: lightning_dopt.recipes.llm.ByteGPT
   init_args: {n_layer: 4, n_head: 4, n_embd: 256, context: 64, lr: 1.5e-3, warmup_steps: 40}

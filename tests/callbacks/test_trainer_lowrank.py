@@ -56,7 +56,7 @@ def alone(*arguments: Any) -> Any:
 
 def test_trains_saves_resumes_and_loads(tmp_path: Path) -> None:
     def job(rank: int) -> None:
-        lowrank = LowRank(rank=6, method=CRNet(recompute="inverse", segment=2), blocks="blocks")
+        lowrank = LowRank(rank=6, method=CRNet(recompute="inverse", segment=2), blocks="blocks", init="random")
         saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=1, save_top_k=-1)
         module = gpt(max_steps=6)
         trainer = fit(module, lowrank, saver, steps=6)
@@ -66,12 +66,12 @@ def test_trains_saves_resumes_and_loads(tmp_path: Path) -> None:
             id(p) for group in trainer.optimizers[0].param_groups for p in group["params"]
         }
         torch.manual_seed(0)
-        by_hand = convert(gpt(), lowrank.method, "blocks", rank=6)
+        by_hand = convert(gpt(), lowrank.method, "blocks", rank=6, init="random")
         assert list(by_hand.state_dict()) == list(module.state_dict())
         assert "configure_model" not in vars(module)
         pickle.dumps(lowrank)
 
-        again, same = gpt(max_steps=6), LowRank(rank=6, method=lowrank.method, blocks="blocks")
+        again, same = gpt(max_steps=6), LowRank(rank=6, method=lowrank.method, blocks="blocks", init="random")
         fit(again, same, path=tmp_path / "step=3.ckpt", steps=6)
         if not lightning.__version__.startswith("2.4"):  # which does not resume exactly, with any module
             assert torch.equal(flat(again), flat(module))
@@ -84,7 +84,7 @@ def test_trains_saves_resumes_and_loads(tmp_path: Path) -> None:
         class Mine(ByteGPT):
             def configure_model(self) -> None:
                 if not hasattr(self, "converted"):
-                    self.converted = convert(self, "crnet", "blocks", rank=6) is self
+                    self.converted = convert(self, "crnet", "blocks", rank=6, init="random") is self
 
         mine = Mine.load_from_checkpoint(tmp_path / "step=6.ckpt")
         assert torch.equal(flat(mine), flat(module))
@@ -97,11 +97,11 @@ def test_trains_saves_resumes_and_loads(tmp_path: Path) -> None:
 def test_refusals_when_training_starts() -> None:
     def job(rank: int) -> None:
         module = gpt()
-        fit(module, LowRank(rank=6, blocks="blocks"), steps=1)
+        fit(module, LowRank(rank=6, blocks="blocks", init="random"), steps=1)
         with pytest.raises(ValueError, match=r"^LowRank: the module was already converted, with \{'method'"):
-            fit(module, LowRank(rank=5, blocks="blocks"), steps=1)
+            fit(module, LowRank(rank=5, blocks="blocks", init="random"), steps=1)
         with pytest.raises(ValueError, match=r"^convert\(blocks='layers'\): ByteGPT has no such module"):
-            fit(gpt(), LowRank(rank=6, blocks="layers"), steps=1)
+            fit(gpt(), LowRank(rank=6, blocks="layers", init="random"), steps=1)
         stale = gpt()
         optimizer = torch.optim.SGD(stale.parameters(), lr=0.1, momentum=0.9)
         stale._loss(TEXT).backward()
@@ -147,7 +147,7 @@ def test_messages_shrink_with_the_model(strategy: str) -> None:
             "gossip": lambda: dopt.GossipStrategy(dopt.Ring(), codec=dopt.Int8()),
         }
         module = gpt(max_steps=4)
-        callbacks = [LowRank(rank=3, blocks="blocks")]
+        callbacks = [LowRank(rank=3, blocks="blocks", init="random")]
         trainer = fit(module, *callbacks, strategy=make[strategy](), devices=2)
         return flat(module), float(trainer.callback_metrics["comm/bytes"]), sum(p.numel() for p in module.parameters())
 
@@ -167,4 +167,4 @@ def test_the_codec_of_the_same_name_is_refused_as_a_callback():
 @pytest.mark.parametrize("taker", [dopt.ErrorFeedback, dopt.CompressedDDPStrategy, dopt.plans.diloco])
 def test_the_callback_is_refused_as_a_codec(taker):
     with pytest.raises(ValueError, match=r"lightning_dopt\.compress\.LowRank"):
-        taker(codec=LowRank(4))
+        taker(codec=LowRank(4, init="random"))

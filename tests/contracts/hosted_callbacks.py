@@ -69,7 +69,7 @@ CELLS = {
     "LeakageAudit": Cell(lambda: callbacks.LeakageAudit(16, iterations=2), ("audit/",)),
     "LocalLearning": Cell(lambda: callbacks.LocalLearning(cuts=2), ("local",), shows=_trained_shapes),
     "Lojasiewicz": Cell(lambda: callbacks.Lojasiewicz(3), ("lojasiewicz",)),
-    "LowRank": Cell(lambda: callbacks.LowRank(2), ("lowrank/",), shows=_trained_shapes),
+    "LowRank": Cell(lambda: callbacks.LowRank(2, init="random"), ("lowrank/",), shows=_trained_shapes),
     "LowRank with LoRA": Cell(lambda: callbacks.LowRank(2, "lora"), shows=_trained_shapes),
     "LowRank with Grass": Cell(lambda: callbacks.LowRank(2, Grass()), refusal="LowRank(method=Grass"),
     "LowRank with ReLoRA": Cell(lambda: callbacks.LowRank(2, ReLoRA()), refusal="LowRank(method=ReLoRA"),

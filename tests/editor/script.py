@@ -14,7 +14,7 @@ def right() -> None:
     assert_type(gossip, dopt.GossipStrategy)
     assert_type(gossip.plan, dopt.Plan)
     assert_type(gossip.world_size, int)
-    Trainer(strategy=gossip, callbacks=[dopt.callbacks.LowRank(rank=8)])
+    Trainer(strategy=gossip, callbacks=[dopt.callbacks.LowRank(rank=8, init="random")])
     Trainer(strategy=dopt.CompressedDDPStrategy(dopt.TopK(0.01), start_method="spawn"))
     Trainer(strategy=dopt.DiLoCoStrategy(100, codec="int4", last_round=True))
     Trainer(strategy=dopt.SlowLinkStrategy(bits=1, buffers="local"))

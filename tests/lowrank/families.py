@@ -112,14 +112,14 @@ def converted_share(model):
     """Convert a model, and return the share of its weights outside the embeddings that was replaced."""
     tables = {id(layer.weight) for layer in model.modules() if isinstance(layer, nn.Embedding)}
     before = [weight for weight in model.parameters() if id(weight) not in tables]
-    after = set(map(id, lowrank.convert(model, rank=RANK).parameters()))
+    after = set(map(id, lowrank.convert(model, rank=RANK, init="random").parameters()))
     return sum(weight.numel() for weight in before if id(weight) not in after) / sum(map(torch.numel, before))
 
 
 def table():
     kinds = {"CR-Net's layers": [], "CR-Net's layers, and plain factors for some matrices": [], "plain factors": []}
     for name, (make, _) in FAMILIES.items():
-        made = conversions(lowrank.convert(make(), rank=RANK))
+        made = conversions(lowrank.convert(make(), rank=RANK, init="random"))
         is_plain = {layer in each["plain"] for each in made for layer, rank in each["layers"].items() if rank}
         list(kinds.values())[any(is_plain) + all(is_plain)].append(name)
     rows = [[kind, ", ".join(names)] for kind, names in kinds.items()]

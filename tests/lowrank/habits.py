@@ -37,7 +37,7 @@ def each_tensor(change):
 def fit(habit, module, *callbacks, path=None):
     torch.manual_seed(0)
     ranks = 1 if habit.strategy == "auto" else 2
-    given = [LowRank(3, habit.method, merge=True), *callbacks]
+    given = [LowRank(3, habit.method, merge=True, init="random"), *callbacks]
     made = trainer(named(habit.strategy), ranks, callbacks=given, max_steps=STEPS)
     with warnings.catch_warnings():
         warnings.filterwarnings("error", "LowRank: .*has changed")
@@ -121,7 +121,7 @@ class InMemory:
         copies["after the fit"] = lambda: module
         copies["its copy"] = lambda: copy.deepcopy(module.net)
         copies["new"] = lambda: Regressor(net, seed=4)
-        copies["converted"] = lambda: lowrank.convert(Regressor(net, seed=5), self.method, rank=3)
+        copies["converted"] = lambda: lowrank.convert(Regressor(net, seed=5), self.method, rank=3, init="random")
         self.load(copies[self.target](), *taken)
 
 
@@ -168,7 +168,7 @@ class Hooked(Regressor):
         self.names = list(self.converted().state_dict())
 
     def converted(self):
-        return lowrank.convert(Regressor(NETS[self.habit.net]), self.habit.method, rank=3)
+        return lowrank.convert(Regressor(NETS[self.habit.net]), self.habit.method, rank=3, init="random")
 
     def edit(self, checkpoint):
         if self.habit.strategy == "pipeline" and self.global_rank:
@@ -235,7 +235,7 @@ class InHook:
         elif self.reader == "load_from_checkpoint":
             again = Hooked.load_from_checkpoint("saved.ckpt", habit=self)
         elif self.reader == "validate":
-            checker = trainer("auto", 1, callbacks=[LowRank(3, self.method, merge=True)])
+            checker = trainer("auto", 1, callbacks=[LowRank(3, self.method, merge=True, init="random")])
             checker.validate(again, regression(), ckpt_path="saved.ckpt", verbose=False)
         else:
             starts = []

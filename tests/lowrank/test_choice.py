@@ -46,13 +46,13 @@ LISTS = {
 @pytest.mark.parametrize("name", LISTS)
 def test_networks_in_a_list_keep_their_first_layer_and_their_head(name):
     members, low = LISTS[name]
-    model = lowrank.convert(nn.ModuleDict({"nodes": nn.ModuleList(members())}), "factored", rank=0.25)
+    model = lowrank.convert(nn.ModuleDict({"nodes": nn.ModuleList(members())}), "factored", rank=0.25, init="random")
     assert {path.removeprefix("nodes.") for path in ranks_of(conversions(model))} == low
 
 
 def test_targets_may_name_a_head():
     model = nn.ModuleDict({"nodes": nn.ModuleList([mlp(16, 64, 64, 8)])})
-    assert ranks_of(conversions(lowrank.convert(model, rank=2, targets=["2"]))) == {"nodes.0.2": 2}
+    assert ranks_of(conversions(lowrank.convert(model, rank=2, targets=["2"], init="random"))) == {"nodes.0.2": 2}
 
 
 class Unequal(nn.Module):
@@ -76,7 +76,7 @@ def test_no_layer_grows(method, size):
     model = Net(block=Unequal)
     dense = count(model.parameters())
     before = {matrix.path: count(matrix.layer.parameters()) for matrix in matrices(model)}
-    lowrank.convert(model, lowrank.CRNet(first_dense=False) if method == "crnet" else method, **size)
+    lowrank.convert(model, lowrank.CRNet(first_dense=False) if method == "crnet" else method, init="random", **size)
     assert all(count(model.get_submodule(path).parameters()) <= weights for path, weights in before.items())
     assert count(model.parameters()) < dense
     if "budget" in size:
@@ -87,7 +87,7 @@ def test_no_layer_grows(method, size):
 
 def test_no_convolution_grows_under_a_budget():
     model = nn.Sequential(*(nn.Conv2d(*pair, 3) for pair in [(3, 8), (8, 8), (8, 64), (64, 64), (64, 4)]))
-    lowrank.convert(model, "factored", budget=0.5)
+    lowrank.convert(model, "factored", budget=0.5, init="random")
     assert list(ranks_of(conversions(model))) == ["2", "3"]
 
 
@@ -96,7 +96,7 @@ def test_a_conversion_that_saves_nothing_says_so(method):
     model = Net()
     before = copy.deepcopy(model.state_dict())
     with pytest.warns(UserWarning, match="nothing is saved"):
-        lowrank.convert(model, method, rank=1.0)
+        lowrank.convert(model, method, rank=1.0, init="random")
     torch.testing.assert_close(model.state_dict(), before)
     assert lowrank.merge(model) is model
 
@@ -106,14 +106,14 @@ def test_a_method_that_never_runs_is_no_obstacle():
         def import_weights(self, values):
             self.weight.data = values
 
-    model = lowrank.convert(nn.Sequential(*(Exchangeable(16, 16) for _ in range(3))), rank=2)
+    model = lowrank.convert(nn.Sequential(*(Exchangeable(16, 16) for _ in range(3))), rank=2, init="random")
     assert ranks_of(conversions(model)) == {"1": 2}
 
 
 # ---------------------------------------------------------------------- weights of the earlier choice
 
 
-def earlier_choice(model, method, without=None, **size):
+def earlier_choice(model, method, without=None, init="random", **size):
     """With layers that grow, and without one that the model's code writes."""
     targets = without and [name for name, _ in model.blocks[0].named_children() if name != without]
     return before_0_6(model, Request(lowrank.method(method), targets=targets, **size))
@@ -124,8 +124,8 @@ def earlier_choice(model, method, without=None, **size):
 @pytest.mark.parametrize("method", ["crnet", "factored", "sltrain"])
 def test_earlier_weights_bring_their_layers(method, size, without):
     earlier = Net(block=Unequal)
-    convert_as(earlier, earlier_choice(earlier, method, without, **size))
-    model = lowrank.convert(Net(block=Unequal), method, **size)
+    convert_as(earlier, earlier_choice(earlier, method, without, init="random", **size))
+    model = lowrank.convert(Net(block=Unequal), method, init="random", **size)
     with pytest.warns(UserWarning, match="converted other layers"):
         model.load_state_dict(earlier.state_dict())
     assert torch.equal(model(X), earlier(X))
@@ -133,9 +133,9 @@ def test_earlier_weights_bring_their_layers(method, size, without):
 
 @pytest.mark.parametrize(("saved", "given"), [({"rank": 2}, {"rank": 3}), ({"budget": 0.2}, {"budget": 0.25})])
 def test_weights_of_other_ranks_do_not_load(saved, given):
-    state = lowrank.convert(Net(block=Unequal), "factored", **saved).state_dict()
+    state = lowrank.convert(Net(block=Unequal), "factored", init="random", **saved).state_dict()
     with pytest.raises(RuntimeError, match="size mismatch"):
-        lowrank.convert(Net(block=Unequal), "factored", **given).load_state_dict(state)
+        lowrank.convert(Net(block=Unequal), "factored", init="random", **given).load_state_dict(state)
 
 
 @pytest.mark.slow
@@ -144,7 +144,7 @@ def test_a_run_of_the_earlier_choice_resumes_with_its_layers(strategy, tmp_path,
     def fit(steps, path=None):
         torch.manual_seed(0)
         module = Regressor(lambda: Net(block=Unequal), adam)
-        made = trainer(strategy, max_steps=steps, callbacks=[LowRank(12, "factored")])
+        made = trainer(strategy, max_steps=steps, callbacks=[LowRank(12, "factored", init="random")])
         made.fit(module, regression(8), ckpt_path=path)
         return made, module.net(X)
 

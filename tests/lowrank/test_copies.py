@@ -23,7 +23,6 @@ from lightning_dopt.checkpoints.tensors import each_once
 from lightning_dopt.export import export_checkpoint
 from lightning_dopt.lowrank import recovery
 from lightning_dopt.lowrank.convert import conversions
-from lightning_dopt.lowrank.start import Start
 from tests.lowrank.models import Mixed, Net, Task, named
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, trainer
 
@@ -43,7 +42,7 @@ def fit(module, callback=None, *others, strategy="auto", devices=1, path=None, *
     """Train for six steps, and save each as a library would."""
     torch.manual_seed(0)
     saver = LambdaCallback(on_train_batch_end=lambda made, *_: made.save_checkpoint(f"{made.global_step}.ckpt"))
-    given = [saver, callback or LowRank(3, "diagonal"), *others]
+    given = [saver, callback or LowRank(3, "diagonal", init="random", convert_copies=True), *others]
     made = trainer(named(strategy), devices, callbacks=given, max_steps=6, **options)
     made.fit(module, regression(8 * devices), ckpt_path=path)
     return module
@@ -66,7 +65,7 @@ def test_each_file_is_dense_and_resumes_exactly(strategy):
         for merge in (False, True):
             for path in (None, "4.ckpt"):
                 module = Regressor(Net, adam)
-                fit(module, LowRank(3, "diagonal", merge=merge), strategy=strategy, devices=2, path=path)
+                fit(module, LowRank(3, "diagonal", merge=merge, init="random"), strategy=strategy, devices=2, path=path)
             ends.append(torch.load("6.ckpt")["optimizer_states"][0]["state"])
         assert_close(*ends, rtol=0, atol=0)
         dense = Regressor.load_from_checkpoint("2.ckpt", net=Net)
@@ -184,7 +183,7 @@ def test_a_library_goes_back_to_a_file_during_the_fit(method):
     if method == "lora":
         pytest.importorskip("peft")
     back = LambdaCallback(on_train_end=lambda _, module: module.load_state_dict(torch.load("3.ckpt")["state_dict"]))
-    module = fit(Regressor(MixedNet, adam), LowRank(3, method, merge=True), back)
+    module = fit(Regressor(MixedNet, adam), LowRank(3, method, merge=True, init="random"), back)
     assert_near(module.state_dict(), torch.load("3.ckpt")["state_dict"])
 
 
@@ -194,7 +193,7 @@ def test_a_library_goes_back_to_a_file_during_the_fit(method):
 @pytest.mark.parametrize("init", ["random", "svd"])
 @pytest.mark.parametrize("method", ["diagonal", "factored", "sltrain"])
 def test_a_second_fit_begins_with_the_loaded_weights(method, init):
-    module = fit(Regressor(MixedNet, adam), LowRank(3, method, merge=True))
+    module = fit(Regressor(MixedNet, adam), LowRank(3, method, merge=True, init="random"))
     state = torch.load("4.ckpt")["state_dict"]
     for again in (module, Regressor(MixedNet, seed=5)):
         again.load_state_dict(state)
@@ -209,7 +208,7 @@ def test_a_second_fit_begins_with_the_loaded_weights(method, init):
 def test_factors_are_found_beside_values_of_their_own_size(shape, dtype):
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(*shape, bias=False) for _ in range(3)))
-    (conversion,) = conversions(lowrank.convert(model, "diagonal", targets=["1"], rank=0.25))
+    (conversion,) = conversions(lowrank.convert(model, "diagonal", targets=["1"], rank=0.25, init="random"))
     layer = model[1]
     layer.approximate(torch.randn(shape).T)
     weight = layer.weight.detach()
@@ -270,7 +269,8 @@ def square():
 @pytest.mark.parametrize(("method", "net"), [("diagonal", MixedNet), ("diagonal", square), ("crnet", Net)])
 def test_a_teacher_follows_and_resumes(method, net, is_frozen):
     for path in (None, "4.ckpt"):
-        module = fit(WithTeacher(net, is_frozen=is_frozen), LowRank(3, method), path=path)
+        callback = LowRank(3, method) if path else LowRank(3, method, init="random", convert_copies=True)
+        module = fit(WithTeacher(net, is_frozen=is_frozen), callback, path=path)
         assert_close(module.teacher(X), module.net(X))
         assert {each.requires_grad for each in module.teacher.parameters()} == {not is_frozen}
 
@@ -302,15 +302,37 @@ def test_a_pretrained_reference_stays_as_it_is(net, init):
     module = WithTeacher(net, share=0)
     before = flat(module.teacher)
     with pytest.warns(UserWarning, match="dense copy"):
-        fit(module, LowRank(3, "diagonal", init=init))
+        fit(module, LowRank(3, "diagonal", init=init, convert_copies=False if init == "random" else None))
     assert torch.equal(flat(module.teacher), before)
+
+
+def test_a_copy_is_not_discarded_on_a_guess():
+    module = WithTeacher(share=0)
+    before = flat(module)
+    with pytest.raises(ValueError, match=r"teacher.blocks is a copy of net.blocks; pass convert_copies=True"):
+        fit(module, LowRank(3, "diagonal", init="random"))
+    assert torch.equal(flat(module), before)
+
+
+class WithUnsavedTeacher(WithTeacher):
+    strict_loading = False
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["state_dict"] = {k: v for k, v in checkpoint["state_dict"].items() if "teacher" not in k}
+
+
+def test_a_reference_that_a_checkpoint_lacks_is_not_discarded_on_a_guess():
+    earlier = fit(WithUnsavedTeacher(share=0), LowRank(3, "factored", init="random", convert_copies=False))
+    with pytest.raises(ValueError, match="convert_copies=False"):
+        fit(WithUnsavedTeacher(share=0), LowRank(3, "factored"), path="4.ckpt")
+    module = fit(WithUnsavedTeacher(share=0), LowRank(3, "factored", convert_copies=False), path="4.ckpt")
+    assert torch.equal(flat(module.teacher), flat(earlier.teacher))
 
 
 def test_a_file_with_a_dense_copy_resumes_with_that():
     """Releases before 0.7.0 have left each frozen copy dense."""
-    with mock.patch.object(Start, "_follow"):
-        earlier = fit(WithTeacher(share=0))
-    module = fit(WithTeacher(share=0), path="4.ckpt")
+    earlier = fit(WithTeacher(share=0), LowRank(3, "diagonal", init="random", convert_copies=False))
+    module = fit(WithTeacher(share=0), LowRank(3, "diagonal"), path="4.ckpt")
     assert torch.equal(flat(module.teacher), flat(earlier.teacher))
     assert not any(each.requires_grad for each in module.teacher.parameters())
 
@@ -327,7 +349,7 @@ SCRIPTED = {
 @pytest.mark.parametrize("method", ["diagonal", "factored", "sltrain"])
 @pytest.mark.parametrize("name", SCRIPTED)
 def test_torchscript_takes_a_converted_model(name, method):
-    model = lowrank.convert(SCRIPTED[name](), method, rank=3).eval()
+    model = lowrank.convert(SCRIPTED[name](), method, rank=3, init="random").eval()
     names = list(model.state_dict())
     x = torch.randn(2, 16, 256)
     for exported in (torch.jit.script(model), torch.jit.trace(model, x, check_trace=False)):

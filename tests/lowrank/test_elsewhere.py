@@ -65,7 +65,7 @@ def with_a_diagonal(machine):
     torch.manual_seed(machine.number)
     module = Regressor(Net, adam)
     saver = ModelCheckpoint("saved", monitor="val_loss")
-    made = machine.trainer([LowRank(3, "diagonal"), saver], max_steps=24, enable_checkpointing=True)
+    made = machine.trainer([LowRank(3, "diagonal", init="random"), saver], max_steps=24, enable_checkpointing=True)
     made.fit(module, regression(64), regression(8))
     best = Regressor.load_from_checkpoint(saver.best_model_path, net=Net)
     assert_close(best.net(X), LowRank.load(Regressor(Net), saver.best_model_path).net(X))
@@ -83,7 +83,7 @@ def test_hosted_machines_with_different_seeds_share_one_diagonal(tmp_path):
 def with_a_hook(machine):
     module = Hooked(InHook("diagonal", "plain", "module", "trained only", "load_from_checkpoint"))
     saver = ModelCheckpoint("saved", monitor="val_loss")
-    made = machine.trainer([LowRank(3, "diagonal"), saver], max_steps=24, enable_checkpointing=True)
+    made = machine.trainer([LowRank(3, "diagonal", init="random"), saver], max_steps=24, enable_checkpointing=True)
     made.fit(module, regression(64), regression(8))
     best = Hooked.load_from_checkpoint(saver.best_model_path, habit=module.habit)
     assert_close(best.net(X), LowRank.load(Hooked(module.habit), saver.best_model_path).net(X))

@@ -39,7 +39,7 @@ def idle_layers(found):
 @every_family
 def test_the_default_trains_validates_and_loads(name, tmp_path):
     module = Task(name)
-    made = trainer("auto", 1, max_epochs=1, callbacks=[LowRank(RANK)])
+    made = trainer("auto", 1, max_epochs=1, callbacks=[LowRank(RANK, init="random")])
     made.fit(module, DataLoader(range(3)), DataLoader(range(1)))
     # With gradients, no model takes a fused path that reads the weights.
     right = loss(module.model.eval(), name).item()
@@ -81,7 +81,7 @@ def test_an_svd_of_full_rank_is_the_dense_model_and_merges_into_it(name):
 def test_other_methods_equal_their_merged_model(name, method):
     if method == "lora":
         pytest.importorskip("peft")
-    model = lowrank.convert(dense(name), method, rank=RANK)
+    model = lowrank.convert(dense(name), method, rank=RANK, init="random")
     trained = [weight for weight in model.parameters() if weight.requires_grad]
     gradients(model, name)
     assert all(weight.grad is not None for weight in trained)

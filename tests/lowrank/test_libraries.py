@@ -51,24 +51,26 @@ def test_a_merged_model_loads_without_us_and_trains_on(method):
         pytest.importorskip("peft")
     kept, merged = Regressor(Net, adam), Regressor(Net, adam)
     for steps in (4, 2):
-        fit(kept, LowRank(3, method, merge=False), steps=steps)
-        fit(merged, LowRank(3, method, merge=True), steps=steps)
+        fit(kept, LowRank(3, method, merge=False, init="random"), steps=steps)
+        fit(merged, LowRank(3, method, merge=True, init="random"), steps=steps)
         assert_close(in_a_new_network(merged)(X), kept.net(X))
-    trainer("auto", 1, callbacks=[LowRank(3, method, merge=True)]).validate(merged, regression(), verbose=False)
+    trainer("auto", 1, callbacks=[LowRank(3, method, merge=True, init="random")]).validate(
+        merged, regression(), verbose=False
+    )
     assert_close(in_a_new_network(merged)(X), kept.net(X))
 
 
 @pytest.mark.parametrize(("method", "is_dense"), [("diagonal", True), ("factored", False), ("crnet", False)])
 def test_only_the_new_method_merges_by_default(method, is_dense):
     module = Regressor(Net)
-    fit(module, LowRank(3, method))
+    fit(module, LowRank(3, method, init="random"))
     assert (list(module.net.state_dict()) == list(Net().state_dict())) == is_dense
     assert (b"lightning_dopt" not in pickle.dumps(module.net)) == is_dense
 
 
 def test_layers_that_equal_no_matrix_are_refused():
     with pytest.raises(ValueError, match=r"merge=True.*method='diagonal'"):
-        LowRank(3, merge=True)
+        LowRank(3, merge=True, init="random")
 
 
 @pytest.mark.parametrize("strategy", ["ddp", "gossip", "compressed_ddp", "diloco", "slow_link", "pipeline"])
@@ -77,12 +79,21 @@ def test_a_checkpoint_after_the_fit_is_dense_and_resumes(strategy):
         ends = []
         for merge in (False, True):
             module = Regressor(Net, adam)
-            fit(module, LowRank(3, "diagonal", merge=merge), strategy=strategy, devices=2).save_checkpoint("last.ckpt")
+            fit(
+                module, LowRank(3, "diagonal", merge=merge, init="random"), strategy=strategy, devices=2
+            ).save_checkpoint("last.ckpt")
             if merge:
                 assert_close(Regressor.load_from_checkpoint("last.ckpt", net=Net).net(X), module.net(X))
             assert_close(LowRank.load(Regressor(Net), "last.ckpt").net(X), module.net(X))
             again = Regressor(Net, adam, seed=5)
-            fit(again, LowRank(3, "diagonal", merge=merge), strategy=strategy, devices=2, path="last.ckpt", steps=8)
+            fit(
+                again,
+                LowRank(3, "diagonal", merge=merge, init="random"),
+                strategy=strategy,
+                devices=2,
+                path="last.ckpt",
+                steps=8,
+            )
             ends.append(again.net(X))
         assert_close(*ends)
 
@@ -91,7 +102,11 @@ def test_a_checkpoint_after_the_fit_is_dense_and_resumes(strategy):
 
 def test_checkpoints_of_the_fit_load_afterwards_and_all_export():
     module = Regressor(Net, adam)
-    made = fit(module, LowRank(3, "diagonal"), ModelCheckpoint(".", "{step}", every_n_train_steps=2, save_top_k=-1))
+    made = fit(
+        module,
+        LowRank(3, "diagonal", init="random"),
+        ModelCheckpoint(".", "{step}", every_n_train_steps=2, save_top_k=-1),
+    )
     last = module.net(X)
     made.save_checkpoint("after.ckpt")
     export_checkpoint("after.ckpt", "out")
@@ -113,11 +128,11 @@ def test_a_library_loads_the_best_checkpoint_after_the_fit_and_it_still_resumes(
         for merge in (False, True):
             module = Regressor(Net, adam)
             saver = ModelCheckpoint(str(merge), every_n_train_steps=3, save_last="link")
-            made = fit(module, LowRank(3, method, merge=merge), saver, strategy=strategy, devices=2)
+            made = fit(module, LowRank(3, method, merge=merge, init="random"), saver, strategy=strategy, devices=2)
             path = saver.best_model_path
             best.append(LowRank.load(Regressor(Net), path).net(X))
             again = Regressor(Net, adam, seed=5)
-            fit(again, LowRank(3, method, merge=merge), strategy=strategy, devices=2, path=path, steps=8)
+            fit(again, LowRank(3, method, merge=merge, init="random"), strategy=strategy, devices=2, path=path, steps=8)
             ends.append(again.net(X))
         assert_close(*best)
         assert_close(*ends)
@@ -134,13 +149,13 @@ def test_a_library_loads_the_best_checkpoint_after_the_fit_and_it_still_resumes(
 def test_a_list_of_bare_layers_keeps_only_its_first_and_last():
     widths = [(28, 256), (256, 128), (128, 32), (32, 1)]
     model = nn.ModuleDict({"layers": nn.ModuleList(nn.Linear(*each) for each in widths)})
-    lowrank.convert(model, method="diagonal", rank=0.25)
+    lowrank.convert(model, method="diagonal", rank=0.25, init="random")
     assert [type(layer) is nn.Linear for layer in model.layers] == [True, False, False, True]
 
 
 def test_factors_do_not_override_matrices_that_were_changed():
     module = Regressor(Net, adam)
-    made = fit(module, LowRank(3, "diagonal"))
+    made = fit(module, LowRank(3, "diagonal", init="random"))
     module.net.load_state_dict(Net().state_dict())
     right = module.net(X)
     made.save_checkpoint("last.ckpt")
@@ -156,7 +171,7 @@ def test_the_process_that_started_a_fit_merges(strategy):
     module = Regressor(Net, adam)
     fit(
         module,
-        LowRank(3, "diagonal"),
+        LowRank(3, "diagonal", init="random"),
         ModelCheckpoint(".", "last", every_n_train_steps=4),
         strategy=strategy,
         devices=2,
@@ -169,10 +184,10 @@ def test_the_process_that_started_a_fit_merges(strategy):
 def test_shards_stay_factors():
     def job(rank):
         module = Regressor(Net, adam)
-        fit(module, LowRank(3, "diagonal"), strategy="sharded", devices=2)
+        fit(module, LowRank(3, "diagonal", init="random"), strategy="sharded", devices=2)
         assert hasattr(module.net.blocks[0].mlp[0], "a")
         with pytest.raises(ValueError, match=r"merge=True.*dopt export"):
-            fit(Regressor(Net), LowRank(3, "diagonal", merge=True), strategy="sharded", devices=2)
+            fit(Regressor(Net), LowRank(3, "diagonal", merge=True, init="random"), strategy="sharded", devices=2)
 
     on_ranks(job)
 
@@ -192,7 +207,7 @@ class WithObject(Regressor):
 
 def test_load_takes_weights_only():
     module = WithObject(Settings())
-    fit(module, LowRank(3)).save_checkpoint("last.ckpt")
+    fit(module, LowRank(3, init="random")).save_checkpoint("last.ckpt")
     with pytest.raises(pickle.UnpicklingError):
         LowRank.load(WithObject, "last.ckpt")
     assert torch.equal(flat(LowRank.load(WithObject, "last.ckpt", weights_only=False)), flat(module))
@@ -200,7 +215,7 @@ def test_load_takes_weights_only():
 
 def test_the_error_names_the_ways_and_its_earlier_words_load():
     module = Regressor(Net)
-    fit(module, LowRank(3)).save_checkpoint("last.ckpt")
+    fit(module, LowRank(3, init="random")).save_checkpoint("last.ckpt")
     with pytest.raises(RuntimeError, match=r"LowRank\.load.*--trainer\.callbacks\+=.*merge=True"):
         Regressor.load_from_checkpoint("last.ckpt", net=Net)
     earlier = "NOTE: these layers have low rank; load them with lightning_dopt.callbacks.LowRank.load(YourModule, path)"
@@ -210,7 +225,7 @@ def test_the_error_names_the_ways_and_its_earlier_words_load():
 @pytest.mark.parametrize(("arguments", "is_advised"), [((), True), (("crnet",), False), (("diagonal",), False)])
 def test_the_line_names_the_better_method_unless_one_was_given(arguments, is_advised):
     with mock.patch("lightning_dopt.callbacks.low_rank.rank_zero_info") as info:
-        fit(Regressor(Net), LowRank(3, *arguments))
+        fit(Regressor(Net), LowRank(3, *arguments, init="random"))
     assert ("method='diagonal'" in info.call_args.args[0]) == is_advised
 
 
@@ -234,9 +249,9 @@ def test_a_ready_optimizer_equals_one_that_is_made_in_the_hook(method):
     late.configure_optimizers = lambda: optimizer_of(late)
     ready.configure_optimizers = lambda: made
     for module in (late, ready):
-        fit(module, LowRank(3, method))
+        fit(module, LowRank(3, method, init="random"))
     assert torch.equal(flat(ready), flat(late))
-    fit(ready, LowRank(3, method))
+    fit(ready, LowRank(3, method, init="random"))
 
 
 @pytest.mark.parametrize("strategy", ["ddp", "gossip", "slow_link"])
@@ -246,7 +261,7 @@ def test_a_ready_optimizer_on_ranks(strategy):
         optimizer = adam(ready.parameters())
         ready.configure_optimizers = lambda: optimizer
         for module in (late, ready):
-            fit(module, LowRank(3, "factored"), strategy=strategy, devices=2)
+            fit(module, LowRank(3, "factored", init="random"), strategy=strategy, devices=2)
         assert_close(flat(ready), flat(late))
 
     on_ranks(job)
@@ -260,6 +275,6 @@ class LeavesAFolder:
 def test_a_merge_unpickles_nothing():
     module = Regressor(Net, adam)
     module.on_save_checkpoint = lambda checkpoint: checkpoint.update(custom=LeavesAFolder())
-    fit(module, LowRank(3, "diagonal"), ModelCheckpoint("run", "best", every_n_train_steps=2))
+    fit(module, LowRank(3, "diagonal", init="random"), ModelCheckpoint("run", "best", every_n_train_steps=2))
     assert os.path.exists("run/best.ckpt")
     assert not os.path.exists("unpickled")

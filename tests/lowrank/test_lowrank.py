@@ -44,7 +44,7 @@ def gpt(n_layer: int = 4, **options) -> ByteGPT:
 
 
 def crnet(n_layer: int = 4, rank=6, dropout: float = 0.0, **options) -> ByteGPT:
-    return convert(gpt(n_layer, dropout=dropout), CRNet(**options), "blocks", rank=rank)
+    return convert(gpt(n_layer, dropout=dropout), CRNet(**options), "blocks", rank=rank, init="random")
 
 
 def spread(model: nn.Module, low: float = 0.8, high: float = 1.2) -> nn.Module:
@@ -109,7 +109,7 @@ def test_full_rank_without_the_chain_is_the_dense_model():
 
 def test_without_the_chain_it_is_the_plain_low_rank_model():
     model = crnet(beta=0.0, epsilon=0.0)
-    plain = convert(gpt(), Factored(first_dense=True), "blocks", rank=6)
+    plain = convert(gpt(), Factored(first_dense=True), "blocks", rank=6, init="random")
     found = {name.replace(".block.", "."): t for name, t in model.state_dict().items() if not name.endswith("beta")}
     plain.load_state_dict(found)
     assert torch.equal(model(TOKENS[:, 1:]), plain(TOKENS[:, 1:]))
@@ -140,7 +140,7 @@ def test_coefficients_stay_away_from_zero():
 
 
 def test_initial_values():
-    model = convert(gpt(2, n_embd=128), "crnet", "blocks", rank=32)
+    model = convert(gpt(2, n_embd=128), "crnet", "blocks", rank=32, init="random")
     for module in layers(model, 1):
         variance = 1 / (32**0.5 * (module.in_features + module.out_features) ** 0.5)
         assert module.a.var().item() == pytest.approx(variance, rel=0.1)
@@ -485,7 +485,13 @@ def test_biases_stay():
     found = []
     for mode in ("none", "inverse"):
         torch.manual_seed(1)
-        model = convert(nn.Sequential(nn.Sequential(*[Block() for _ in range(4)])), CRNet(recompute=mode), "0", rank=2)
+        model = convert(
+            nn.Sequential(nn.Sequential(*[Block() for _ in range(4)])),
+            CRNet(recompute=mode),
+            "0",
+            rank=2,
+            init="random",
+        )
         model(x.clone().requires_grad_()).square().sum().backward()
         found.append(gradients(model))
         assert sum(p.numel() for p in model.parameters()) == 25 + 4 * 5 + 3 * (2 * 10 + 1)
@@ -533,9 +539,11 @@ def test_ranks_by_layer_and_by_name():
 def test_a_budget_is_used_up(method, profile: str, budget: float):
     dense = size(gpt(6))
     allowed = budget if budget > 1 else int(budget * dense)
-    model = convert(gpt(6), method, "blocks", budget=budget, profile=profile)
+    model = convert(gpt(6), method, "blocks", budget=budget, profile=profile, init="random")
     assert size(model) <= allowed
-    step = size(convert(gpt(6), method, "blocks", rank=9)) - size(convert(gpt(6), method, "blocks", rank=8))
+    step = size(convert(gpt(6), method, "blocks", rank=9, init="random")) - size(
+        convert(gpt(6), method, "blocks", rank=8, init="random")
+    )
     assert size(model) > allowed - 2 * step
     rows = [[m.rank for m in block.modules() if hasattr(m, "rank")] for block in model.blocks]
     rows = [row for row in rows if row]
@@ -577,7 +585,7 @@ def test_refused_in_one_line(message: str):
 def test_shared_layers_stay_dense():
     model = gpt()
     model.blocks[2].up.weight = model.blocks[1].up.weight
-    convert(model, "crnet", "blocks", rank=4)
+    convert(model, "crnet", "blocks", rank=4, init="random")
     assert model.blocks[2].up.weight is model.blocks[1].up.weight
     assert isinstance(model.blocks[2].down, CrossLinear)
 
@@ -585,7 +593,7 @@ def test_shared_layers_stay_dense():
 def test_a_model_that_is_a_stack_with_names_of_its_own():
     torch.manual_seed(0)
     children = {name: nn.Sequential(nn.Linear(5, 5), nn.Tanh()) for name in ("in", "middle", "out")}
-    model = convert(nn.Sequential(OrderedDict(children)), "crnet", "", rank=2)
+    model = convert(nn.Sequential(OrderedDict(children)), "crnet", "", rank=2, init="random")
     assert [name for name, _ in model.named_children()] == ["in", "middle", "out"]
     first, second = model[0].block[0], model[1].block[0]
     x = torch.randn(3, 5)
@@ -624,6 +632,6 @@ def test_a_layer_outside_of_its_block_is_refused():
 
 def test_a_model_on_the_meta_device_stays_there():
     with torch.device("meta"):
-        model = convert(gpt(), "crnet", "blocks", rank=4)
+        model = convert(gpt(), "crnet", "blocks", rank=4, init="random")
     assert all(p.is_meta for p in model.parameters())
     assert model(TOKENS[:, 1:].to("meta")).shape == (3, 16, 256)

@@ -49,7 +49,7 @@ class Net(nn.Module):
 
 
 def net(method, rank: int = 2, bias: bool = True) -> Net:
-    return convert(Net(bias), method, "layers", rank=rank)
+    return convert(Net(bias), method, "layers", rank=rank, init="random")
 
 
 X = torch.randn(3, 4, 7, generator=torch.Generator().manual_seed(2), dtype=torch.float64)
@@ -101,14 +101,16 @@ def test_sltrain_keeps_no_dense_matrix_for_backward():
 
 def test_sltrain_trains_within_its_budget():
     dense = size(gpt())
-    model = convert(gpt(), SLTrain(), "blocks", budget=0.5)
-    step = size(convert(gpt(), SLTrain(), "blocks", rank=5)) - size(convert(gpt(), SLTrain(), "blocks", rank=4))
+    model = convert(gpt(), SLTrain(), "blocks", budget=0.5, init="random")
+    step = size(convert(gpt(), SLTrain(), "blocks", rank=5, init="random")) - size(
+        convert(gpt(), SLTrain(), "blocks", rank=4, init="random")
+    )
     assert int(0.5 * dense) - step < size(model) <= int(0.5 * dense)
 
 
 @pytest.mark.parametrize("method", [Factored(), Factored(first_dense=True), SLTrain(density=0.1)])
 def test_merging_gives_a_dense_model_that_computes_the_same(method):
-    model = convert(gpt(), method, "blocks", rank=4)
+    model = convert(gpt(), method, "blocks", rank=4, init="random")
     for p in model.parameters():
         p.data += 0.01 * torch.randn_like(p)
     right = model(TOKENS[:, 1:])
@@ -123,7 +125,7 @@ def test_what_no_dense_matrix_can_express_is_not_merged(method):
     with pytest.raises(
         ValueError, match=r"^merge: blocks\..*attention.qkv is a \w+, which is not equivalent to one matrix"
     ):
-        merge(convert(gpt(), method, "blocks", rank=4))
+        merge(convert(gpt(), method, "blocks", rank=4, init="random"))
 
 
 def test_nothing_to_merge_or_restart():
@@ -407,7 +409,12 @@ def test_a_llama_of_transformers():
     for mode in ("none", "checkpoint", "inverse"):
         torch.manual_seed(1)
         model = convert(
-            copy.deepcopy(dense), CRNet(beta=0.9, recompute=mode, segment=2), "model.layers", targets, rank=4
+            copy.deepcopy(dense),
+            CRNet(beta=0.9, recompute=mode, segment=2),
+            "model.layers",
+            targets,
+            rank=4,
+            init="random",
         )
         found[mode] = gradients(model, model(x, labels=x, use_cache=False).loss)
         for name, right in found["none"].items():
@@ -440,11 +447,11 @@ def test_a_vision_transformer_of_timm():
     x, found = torch.randn(2, 3, 32, 32), {}
     for mode in ("none", "inverse"):
         torch.manual_seed(1)
-        model = convert(copy.deepcopy(dense), CRNet(recompute=mode), "blocks", rank=0.25)
+        model = convert(copy.deepcopy(dense), CRNet(recompute=mode), "blocks", rank=0.25, init="random")
         found[mode] = gradients(model, model(x).square().sum())
     assert all(torch.allclose(found["inverse"][n], g, rtol=1e-10, atol=1e-13) for n, g in found["none"].items())
     torch.manual_seed(1)
-    model = convert(dense, CRNet(), "blocks", rank=0.25)
+    model = convert(dense, CRNet(), "blocks", rank=0.25, init="random")
     model.set_grad_checkpointing(hasattr(timm.layers, "use_reentrant_ckpt"))  # older ones are reentrant
     again = gradients(model, model(x).square().sum())
     assert all(torch.allclose(again[n], g) for n, g in found["none"].items())

@@ -27,7 +27,7 @@ def folder(tmp_path, monkeypatch):
 def fit(module, *callbacks, strategy="auto", path=None):
     torch.manual_seed(0)
     ranks = 1 if strategy == "auto" else 2
-    given = [*callbacks, LowRank(3, "diagonal")]
+    given = [*callbacks, LowRank(3, "diagonal", init="random")]
     made = trainer(named(strategy), ranks, max_steps=6, callbacks=given, default_root_dir=".")
     made.fit(module, regression(8 * ranks), ckpt_path=path)
     return module
@@ -53,7 +53,7 @@ def fit_with(method, layer, hook, use):
         for block in module.net[1]:
             use(block[0].weight)
 
-    callbacks = [LambdaCallback(**{hook: uses}), LowRank(2, method, blocks="net.1")]
+    callbacks = [LambdaCallback(**{hook: uses}), LowRank(2, method, blocks="net.1", init="random")]
     trainer("auto", 1, max_epochs=2, callbacks=callbacks, default_root_dir=".").fit(Regressor(net), regression(8))
 
 

@@ -30,7 +30,9 @@ def fitted(job, strategy, method):
     module.configure_optimizers = lambda: torch.optim.SGD(module.parameters(), 0.05)
     if strategy == "pipeline":
         strategy = dopt.PipelineStrategy(network="net", num_microbatches=2)
-    made = trainer(strategy, 2, max_steps=2, callbacks=[LowRank(3, method)], use_distributed_sampler=False)
+    made = trainer(
+        strategy, 2, max_steps=2, callbacks=[LowRank(3, method, init="random")], use_distributed_sampler=False
+    )
     made.fit(module, loader)
     return module
 

@@ -26,7 +26,7 @@ slow = pytest.mark.slow
 
 def crnet(**options):
     torch.manual_seed(0)
-    return lowrank.convert(Net(**options), rank=3)
+    return lowrank.convert(Net(**options), rank=3, init="random")
 
 
 def fit(module, *more, strategy="auto", devices=1, path=None, **options):
@@ -54,14 +54,14 @@ def test_a_new_chain_begins_where_shapes_change():
 def test_frozen_layers_stay():
     model = Net()
     model.blocks[:2].requires_grad_(False)
-    assert kinds(lowrank.convert(model, rank=3)) == ["Linear", "Linear", "FirstLinear", "CrossLinear"]
+    assert kinds(lowrank.convert(model, rank=3, init="random")) == ["Linear", "Linear", "FirstLinear", "CrossLinear"]
 
 
 def test_a_model_without_blocks_keeps_its_first_and_last_layer():
     model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8), nn.Linear(8, 8))
-    assert [hasattr(layer, "a") for layer in lowrank.convert(model, rank=2)] == [False, True, False]
+    assert [hasattr(layer, "a") for layer in lowrank.convert(model, rank=2, init="random")] == [False, True, False]
     with pytest.raises(ValueError, match="no layer of Sequential can be converted"):
-        lowrank.convert(nn.Sequential(nn.Linear(2, 2), nn.ReLU()), rank=2)
+        lowrank.convert(nn.Sequential(nn.Linear(2, 2), nn.ReLU()), rank=2, init="random")
 
 
 def test_layers_that_are_read_equal_a_matrix_and_so_do_those_that_are_written():
@@ -89,7 +89,7 @@ def test_a_start_at_zero_stays_and_a_late_initialization_reaches_all(method):
         for weight in block.mlp[2].parameters():
             nn.init.zeros_(weight)
     right = model(X)
-    assert torch.equal(lowrank.convert(model, method, rank=3)(X), right)
+    assert torch.equal(lowrank.convert(model, method, rank=3, init="random")(X), right)
     for weight in model.parameters():
         weight.data.fill_(torch.nan)
     model.apply(lambda layer: getattr(layer, "reset_parameters", list)())
@@ -173,7 +173,7 @@ def test_lightnings_fsdp_equals_ddp(checkpointing):
                     "lightning.pytorch.trainer.connectors.accelerator_connector._AcceleratorConnector._check_strategy_and_fallback"
                 ),
             ):
-                fit(module, LowRank(3, factor_lr=0.25), strategy=each, devices=2)
+                fit(module, LowRank(3, factor_lr=0.25, init="random"), strategy=each, devices=2)
         torch.testing.assert_close(found[4:], found[:4])
 
     on_ranks(job)
@@ -206,7 +206,7 @@ def test_factor_lr_equals_a_group_by_hand(strategy):
         found = []
         for module, share in ((OneCycle(Net), 0.25), (TwoGroups(Net), 1.0)):
             torch.manual_seed(0)
-            fit(module, LowRank(3, factor_lr=share), strategy=strategy, devices=2)
+            fit(module, LowRank(3, factor_lr=share, init="random"), strategy=strategy, devices=2)
             found.append([getattr(weight, "full_tensor", weight.detach)() for weight in module.parameters()])
         torch.testing.assert_close(*found)
 
@@ -215,16 +215,18 @@ def test_factor_lr_equals_a_group_by_hand(strategy):
 
 @slow
 def test_a_run_without_factor_lr_resumes_as_it_began(tmp_path):
-    fit(Regressor(Net, adam), LowRank(3)).save_checkpoint(tmp_path / "last.ckpt")
+    fit(Regressor(Net, adam), LowRank(3, init="random")).save_checkpoint(tmp_path / "last.ckpt")
     with pytest.warns(UserWarning, match="continues as it began, with factor_lr=1"):
-        made = fit(Regressor(Net, adam), LowRank(3, factor_lr=0.25), path=tmp_path / "last.ckpt", max_steps=6)
+        made = fit(
+            Regressor(Net, adam), LowRank(3, factor_lr=0.25, init="random"), path=tmp_path / "last.ckpt", max_steps=6
+        )
     assert len(made.optimizers[0].param_groups) == 1
 
 
 @slow
 def test_the_line_of_a_conversion():
     with mock.patch("lightning_dopt.callbacks.low_rank.rank_zero_info") as info:
-        fit(Regressor(Net), LowRank(3))
+        fit(Regressor(Net), LowRank(3, init="random"))
     info.assert_called_once_with(
         "LowRank: 3,329 weights are now 1,751; 6 CRNet layers start from scratch; the largest part left dense is "
         "net.blocks.*.mlp.* (768); method='diagonal' learned better than this default in our runs"
@@ -241,7 +243,12 @@ def test_moving_averages_in_any_order(name, tmp_path):
     for order in (1, -1):
         torch.manual_seed(0)
         module = Regressor(Net, adam)
-        made = fit(module, *[LowRank(3), getattr(callbacks, name)(**options)][::order], max_steps=-1, max_epochs=3)
+        made = fit(
+            module,
+            *[LowRank(3, init="random"), getattr(callbacks, name)(**options)][::order],
+            max_steps=-1,
+            max_epochs=3,
+        )
         made.save_checkpoint(tmp_path / "last.ckpt")
         found += [flat(module), flat(LowRank.load(Regressor(Net), tmp_path / "last.ckpt"))]
         with pytest.raises(RuntimeError, match=r"LowRank\.load"):
@@ -254,7 +261,7 @@ def test_a_dense_copy_gets_a_warning():
     module = Regressor(Net)
     module.average = Regressor(Net, seed=2).net.requires_grad_(False)
     with pytest.warns(UserWarning, match="dense copy of converted layers, average.blocks"):
-        fit(module, LowRank(3))
+        fit(module, LowRank(3, init="random"))
 
 
 @slow
@@ -280,7 +287,7 @@ def test_relora_keeps_ranks_equal_and_moments_in_pairs():
 def test_the_process_that_started_a_fit_gets_the_trained_model(strategy, tmp_path):
     module = Regressor(Net, adam)
     saver = callbacks.ModelCheckpoint(tmp_path, "last", every_n_train_steps=4, save_weights_only=True)
-    fit(module, LowRank(3), saver, strategy=strategy, devices=2)
+    fit(module, LowRank(3, init="random"), saver, strategy=strategy, devices=2)
     assert torch.equal(flat(module), flat(LowRank.load(Regressor(Net), tmp_path / "last.ckpt")))
 
 
@@ -289,7 +296,7 @@ def test_the_process_that_started_a_fit_gets_the_trained_model(strategy, tmp_pat
 @pytest.mark.parametrize("name", ["GPT-2", "Mixtral"])
 def test_save_pretrained_says_how_to_load(name, method, tmp_path):
     pytest.importorskip("peft")
-    model = copy.deepcopy(lowrank.convert(FAMILIES[name][0](), method, rank=4)).eval()
+    model = copy.deepcopy(lowrank.convert(FAMILIES[name][0](), method, rank=4, init="random")).eval()
     model.save_pretrained(tmp_path)
     with pytest.raises(ValueError, match=r"lowrank\.load"):
         type(model).from_pretrained(tmp_path)
@@ -317,7 +324,7 @@ class WithAttention(Block):
 def test_weights_of_an_earlier_release_bring_their_layers(method, size):
     earlier = Net(block=WithAttention)
     convert_as(earlier, [{"method": as_data(lowrank.method(method)), "blocks": "blocks", **size}])
-    model = lowrank.convert(Net(block=WithAttention), method, **size)
+    model = lowrank.convert(Net(block=WithAttention), method, init="random", **size)
     assert conversions(model) != conversions(earlier)
     with pytest.warns(UserWarning, match="converted other layers"):
         model.load_state_dict(earlier.state_dict())
@@ -339,5 +346,5 @@ def test_a_block_that_is_tried_first_gets_the_same_outputs_again():
 def test_a_layer_that_blocks_share_stays_one_layer():
     shared = nn.Linear(8, 8)
     blocks = nn.ModuleList(nn.Sequential(nn.Linear(8, 8), shared) for _ in range(3))
-    lowrank.convert(nn.ModuleDict({"blocks": blocks}), "factored", rank=2)
+    lowrank.convert(nn.ModuleDict({"blocks": blocks}), "factored", rank=2, init="random")
     assert all(block[1] is shared and type(block[0]) is not nn.Linear for block in blocks)

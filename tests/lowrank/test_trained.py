@@ -1,7 +1,6 @@
-"""A conversion discards trained weights only on request, and takes any new model."""
+"""A conversion discards weights only on request."""
 
 import warnings
-from functools import partial
 
 import pytest
 import torch
@@ -9,89 +8,56 @@ from torch import nn
 
 from lightning_dopt import lowrank
 from lightning_dopt.callbacks import LowRank
+from lightning_dopt.lowrank.convert import conversions
 from tests.lowrank.models import Net
 from tests.support.trainer_tools import Regressor, adam, flat, regression, trainer
 
-REFUSAL = "seems to be trained.*init='svd'.*method='lora'.*init='random'"
+REFUSAL = "needs init.*init='random'.*init='svd'.*method='lora'"
 
 
-def stack(width=64, between=nn.Identity, initialize=None):
-    blocks = [nn.Sequential(nn.Linear(width, width), between(width), nn.ReLU()) for _ in range(8)]
-    for block in blocks if initialize else ():
-        initialize(block[0].weight.data)
-    return nn.Sequential(nn.Linear(16, width), nn.Sequential(*blocks), nn.Linear(width, 4))
+def stack():
+    blocks = [nn.Sequential(nn.Linear(32, 32), nn.ReLU()) for _ in range(4)]
+    for block in blocks:
+        nn.init.kaiming_normal_(block[0].weight)
+    return nn.Sequential(nn.Linear(16, 32), nn.Sequential(*blocks), nn.Linear(32, 4))
 
 
-def train(model, steps, part=None):
-    optimizer = torch.optim.Adam((part or model).parameters(), 1e-3)
-    for _ in range(steps):
-        x = torch.randn(64, 16)
-        optimizer.zero_grad()
-        nn.functional.mse_loss(model(x), x[:, :4]).backward()
-        optimizer.step()
-    return model
-
-
-def loaded(model):
-    """A file has no gradients."""
-    model.zero_grad()
-    return model
-
-
-def with_one_trained_block():
-    model = stack(between=partial(nn.LayerNorm, elementwise_affine=False))
-    return loaded(train(model, 100, model[1][5]))
-
-
-TRAINED = {
-    "for a few steps": lambda: loaded(train(stack(), 30)),
-    "in this process": lambda: train(stack(initialize=nn.init.orthogonal_), 1),
-    "with normalizations": lambda: loaded(train(stack(between=nn.LayerNorm, initialize=nn.init.kaiming_normal_), 1)),
-    "from a normal draw": lambda: loaded(train(stack(initialize=partial(nn.init.normal_, std=0.02)), 50)),
-    "in one block": with_one_trained_block,
-}
-
-
-@pytest.mark.parametrize("name", TRAINED)
-def test_trained_weights_are_discarded_only_on_request(name):
+@pytest.mark.parametrize("steps", [0, 20])
+@pytest.mark.parametrize("method", ["crnet", "diagonal", "factored", "cola", "sltrain"])
+def test_weights_are_discarded_only_on_request(method, steps):
+    """A short training leaves no sign in weights that began as a normal draw."""
     torch.manual_seed(0)
-    model = TRAINED[name]()
-    before = flat(model)
+    trained, model = stack(), stack()
+    optimizer = torch.optim.Adam(trained.parameters(), 1e-3)
+    for x in torch.randn(steps, 64, 16):
+        optimizer.zero_grad()
+        nn.functional.mse_loss(trained(x), x[:, :4]).backward()
+        optimizer.step()
+    model.load_state_dict(trained.state_dict())
     with pytest.raises(ValueError, match=REFUSAL):
-        lowrank.convert(model, "diagonal", rank=0.25)
-    assert torch.equal(flat(model), before)
+        lowrank.convert(model, method, rank=0.25)
+    assert torch.equal(flat(model), flat(trained))
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        lowrank.convert(model, "diagonal", rank=0.25, init="random")
+        lowrank.convert(model, method, rank=0.25, init="random")
+    assert len(flat(model)) < len(flat(trained))
 
 
-STARTS = {
-    "default": None,
-    "rounded": lambda weight: weight.copy_(weight.bfloat16()),
-    "xavier": nn.init.xavier_uniform_,
-    "normal": nn.init.normal_,
-    "cut normal": nn.init.trunc_normal_,
-    "orthogonal": nn.init.orthogonal_,
-    "identity": nn.init.eye_,
-    "near the identity": lambda weight: weight.mul_(0.01).add_(torch.eye(len(weight))),
-    "sparse": partial(nn.init.sparse_, sparsity=0.9),
-    "masked": torch.Tensor.tril_,
-    "rows of many sizes": lambda weight: weight.mul_(torch.logspace(0, 2, len(weight))[:, None]),
-    "tiny": partial(nn.init.normal_, std=1e-12),
-}
-
-
-@pytest.mark.parametrize("width", [8, 32, 64, 300])
-@pytest.mark.parametrize("name", STARTS)
-def test_a_new_model_needs_no_init(name, width):
-    torch.manual_seed(0)
-    lowrank.convert(stack(width, nn.BatchNorm1d, STARTS[name]), "factored", rank=2)
+def test_a_conversion_that_loses_nothing_needs_no_init():
+    with torch.device("meta"):
+        empty = stack()
+    assert conversions(lowrank.convert(empty, rank=0.25))
+    model, x = stack(), torch.randn(2, 16)
+    before = model(x)
+    torch.testing.assert_close(lowrank.convert(model, "grass", rank=2)(x), before)
 
 
 @pytest.mark.slow
-def test_a_merged_model_that_was_changed_much_is_refused():
+def test_a_merged_model_needs_no_init_unless_it_was_changed_much():
     module = Regressor(Net, adam)
-    trainer("auto", 1, max_steps=2, callbacks=[LowRank(3, "factored", merge=True)]).fit(module, regression())
+    for init in ("random", None):
+        callback = LowRank(3, "factored", merge=True, init=init)
+        trainer("auto", 1, max_steps=2, callbacks=[callback]).fit(module, regression())
     for weight in module.net.blocks.parameters():
         weight.data[weight.abs() < weight.abs().median()] = 0
     with pytest.raises(ValueError, match=REFUSAL):
@@ -99,15 +65,14 @@ def test_a_merged_model_that_was_changed_much_is_refused():
 
 
 @pytest.mark.slow
-def test_a_fit_refuses_trained_weights_unless_a_checkpoint_replaces_them(tmp_path):
+def test_a_fit_needs_init_unless_a_checkpoint_replaces_the_weights(tmp_path):
     module = Regressor(Net, adam)
-    trainer("auto", 1, max_steps=2).fit(module, regression())
     before = flat(module)
     with pytest.raises(ValueError, match=REFUSAL):
         trainer("auto", 1, max_steps=2, callbacks=[LowRank(3, "diagonal")]).fit(module, regression())
     assert torch.equal(flat(module), before)
 
-    first = trainer("auto", 1, max_steps=2, callbacks=[LowRank(3, "diagonal")])
+    first = trainer("auto", 1, max_steps=2, callbacks=[LowRank(3, "diagonal", init="random")])
     first.fit(Regressor(Net, adam), regression())
     first.save_checkpoint(tmp_path / "last.ckpt")
     resumed = trainer("auto", 1, max_steps=4, callbacks=[LowRank(3, "diagonal")])

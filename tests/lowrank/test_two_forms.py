@@ -154,7 +154,7 @@ def test_a_filter_cannot_drop_the_factors_of_a_network_that_it_keeps(edit):
 
 def test_a_filter_keeps_the_factors_without_a_merge():
     module = Editing(by_name)
-    trainer("auto", 1, max_steps=4, callbacks=[LowRank(3), save_at_end()]).fit(module, regression(8))
+    trainer("auto", 1, max_steps=4, callbacks=[LowRank(3, init="random"), save_at_end()]).fit(module, regression(8))
     assert_close(outputs(LowRank.load(Regressor(Net), "saved.ckpt").net), outputs(module.net))
 
 
@@ -214,7 +214,7 @@ def test_a_checkpoint_without_a_state_dict_loads_and_resumes():
         module,
         at_step(2, lambda made, _: (made.save_checkpoint("saved.ckpt"), right.append(outputs(module.net)))),
     )
-    checker = trainer("auto", 1, callbacks=[LowRank(3, "diagonal")])
+    checker = trainer("auto", 1, callbacks=[LowRank(3, "diagonal", init="random")])
     checker.validate(validated, regression(), ckpt_path="saved.ckpt", verbose=False)
     assert_close(outputs(validated.net), right[0])
     assert_close(outputs(LowRank.load(Apart(Net), "saved.ckpt").net), right[0])
@@ -272,20 +272,20 @@ def test_a_module_that_restores_itself_resumes_from_renamed_weights():
 @pytest.mark.parametrize("hidden", [24, 20])
 @pytest.mark.parametrize("method", ["diagonal", "crnet", "cola"])
 def test_a_dense_matrix_without_factors_is_refused(method, hidden):
-    model = lowrank.convert(Net(), method, rank=3)
+    model = lowrank.convert(Net(), method, rank=3, init="random")
     with pytest.raises(ValueError, match=r"mlp\.0\.weight cannot be loaded"):
         model.load_state_dict(Net((hidden,) * 4).state_dict(), strict=False)
 
 
 def test_a_rounded_support_of_another_model_is_refused():
-    source, model = (lowrank.convert(Net(), "diagonal", rank=3) for _ in range(2))
+    source, model = (lowrank.convert(Net(), "diagonal", rank=3, init="random") for _ in range(2))
     with pytest.raises(ValueError, match=r"bfloat16 has rounded .*support"):
         model.load_state_dict({name: value.bfloat16() for name, value in source.state_dict().items()})
 
 
 @pytest.mark.parametrize("method", ["diagonal", "crnet"])
 def test_a_resume_without_the_callback_names_it(method):
-    made = trainer("auto", 1, max_steps=2, callbacks=[LowRank(3, method)])
+    made = trainer("auto", 1, max_steps=2, callbacks=[LowRank(3, method, init="random")])
     made.fit(Regressor(Net, adam), regression())
     made.save_checkpoint("saved.ckpt")
     with pytest.raises(ValueError, match=r"add lightning_dopt\.callbacks\.LowRank.*'rank': 3"):
@@ -300,7 +300,7 @@ def test_the_codec_with_the_arguments_of_the_callback_names_that(arguments, opti
 
 def test_a_frozen_model_gets_no_advice_about_adapters_that_it_lacks():
     with pytest.raises(ValueError, match=r"is frozen; call lowrank\.convert first"):
-        lowrank.convert(Net().requires_grad_(False), "diagonal", rank=3)
+        lowrank.convert(Net().requires_grad_(False), "diagonal", rank=3, init="random")
 
 
 def test_a_model_that_a_prompt_of_peft_has_frozen_gets_the_advice_about_adapters():
@@ -308,7 +308,7 @@ def test_a_model_that_a_prompt_of_peft_has_frozen_gets_the_advice_about_adapters
     from tests.sweeps import adapters
 
     with pytest.raises(ValueError, match="is frozen; do without the adapters"):
-        lowrank.convert(adapters.cases()["PROMPT_TUNING"].model(), "diagonal", rank=3)
+        lowrank.convert(adapters.cases()["PROMPT_TUNING"].model(), "diagonal", rank=3, init="random")
 
 
 def test_a_merged_network_that_was_pickled_loads_weights():
@@ -325,7 +325,9 @@ def test_a_merged_network_that_was_pickled_loads_weights():
 @pytest.mark.parametrize("shape", [(128, 128), (688, 256), (256, 688), (2048, 2048)])
 def test_a_fresh_matrix_is_not_searched(shape):
     torch.manual_seed(0)
-    conversion = conversions(lowrank.convert(Net(), "diagonal", rank=3))[0] | {"layers": {"layer": min(shape) // 4}}
+    conversion = conversions(lowrank.convert(Net(), "diagonal", rank=3, init="random"))[0] | {
+        "layers": {"layer": min(shape) // 4}
+    }
     starts = [nn.init.normal_, nn.init.kaiming_uniform_, nn.init.trunc_normal_]
     with mock.patch.object(recovery, "_fit", side_effect=AssertionError):
         for initialize in starts + [nn.init.orthogonal_] * (max(shape) < 2048):

@@ -52,7 +52,7 @@ def exported(module, folder="out"):
 
 @pytest.mark.parametrize("method", METHODS)
 def test_language_models(method: str, capsys) -> None:
-    module = finetune("llama", "chats.jsonl", callbacks=[LowRank(2, method)])
+    module = finetune("llama", "chats.jsonl", callbacks=[LowRank(2, method, init="random")])
     expected = logits(module.model)
     assert_close(logits(exported(module)), expected)
     assert_close(logits(lowrank.load("out")), expected)
@@ -84,7 +84,7 @@ def test_models_of_timm(method: str, capsys) -> None:
         for k in range(4):
             save(Path(f"photos/{color}/{k}.png"), Image.new("RGB", (32 + k, 32), color))
     module = tiny("vit_tiny_patch16_224", model_args={"depth": 2, "embed_dim": 12}, lr=0.01)
-    trainer("auto", 1, max_steps=2, callbacks=[LowRank(2, method)]).fit(module, PictureFolder())
+    trainer("auto", 1, max_steps=2, callbacks=[LowRank(2, method, init="random")]).fit(module, PictureFolder())
     images = torch.randn(2, 3, 32, 32)
     expected = module.eval()(images)
     assert_close(exported(module)(images), expected)
@@ -105,7 +105,9 @@ def test_models_of_timm(method: str, capsys) -> None:
 def test_classifiers_of_text(method: str, capsys) -> None:
     save_rows("rows.jsonl", WORDS)
     module = TextClassifier(save_bert())
-    trainer("auto", 1, max_steps=2, callbacks=[LowRank(2, method)]).fit(module, LabeledTexts("rows.jsonl"))
+    trainer("auto", 1, max_steps=2, callbacks=[LowRank(2, method, init="random")]).fit(
+        module, LabeledTexts("rows.jsonl")
+    )
     ids = torch.arange(4, 9)[None]
     expected = module.model.eval()(ids).logits
     assert_close(exported(module)(ids).logits, expected)
@@ -148,7 +150,9 @@ def gpt() -> ByteGPT:
 def test_a_custom_module_and_a_checkpoint_of_an_earlier_release() -> None:
     module = gpt()
     tokens = torch.randint(256, (2, 8))
-    trainer("auto", 1, max_steps=1, callbacks=[LowRank(budget=0.8, profile="middle")]).fit(module, iter([tokens]))
+    trainer("auto", 1, max_steps=1, callbacks=[LowRank(budget=0.8, profile="middle", init="random")]).fit(
+        module, iter([tokens])
+    )
     module.trainer.save_checkpoint("new.ckpt")
     checkpoint = torch.load("new.ckpt")
     checkpoint["callbacks"]["LowRank"]["format"] = 2
@@ -166,13 +170,13 @@ def test_a_custom_module_and_a_checkpoint_of_an_earlier_release() -> None:
 
 def test_a_run_in_a_bucket_exports() -> None:
     def job(rank: int) -> None:
-        for name, callbacks, run in (("llama", [LowRank(2)], "first"), ("first_out", [], "second")):
+        for name, callbacks, run in (("llama", [LowRank(2, init="random")], "first"), ("first_out", [], "second")):
             module = finetune(name, "chats.jsonl", dopt.SiteStrategy(run), callbacks=callbacks)
             export_checkpoint(run, f"{run}_out")
             assert_close(logits(lowrank.load(f"{run}_out")), logits(module.model))
         module = gpt()
         tokens = torch.randint(256, (2, 8))
-        made = trainer(dopt.SiteStrategy("third"), 1, max_steps=2, callbacks=[LowRank(2)])
+        made = trainer(dopt.SiteStrategy("third"), 1, max_steps=2, callbacks=[LowRank(2, init="random")])
         made.fit(module, torch.utils.data.DataLoader(tokens))
         export_checkpoint("third", "out")
         assert_close(lowrank.load("out", gpt())(tokens), module(tokens))

@@ -155,7 +155,7 @@ def test_strategies_count_tokens_and_export(strategy: str) -> None:
 @pytest.mark.parametrize("method", ["factored", "lora", "sltrain", "crnet"])
 def test_low_rank_layers_train_resume_and_export(method: str) -> None:
     for steps in (2, 4):
-        callbacks = [LowRank(2, method, "model.model.layers")]
+        callbacks = [LowRank(2, method, "model.model.layers", init="random")]
         module = pretrain(model={"samples": 1, "sample_tokens": 2}, callbacks=callbacks, max_steps=steps)
     assert module.global_step == 4
     assert sum(p.numel() for p in module.parameters() if p.requires_grad) < module._dense_size

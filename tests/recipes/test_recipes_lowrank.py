@@ -85,8 +85,8 @@ def test_the_published_numbers() -> None:
     with torch.device("meta"):
         make = [Llama(n_layer=24, n_head=32, n_embd=2048, hidden=5461) for _ in range(3)]
     dense, cola, crnet = make
-    convert(cola, CoLA(), "layers", rank=512)
-    convert(crnet, CRNet(), "layers", rank=448)
+    convert(cola, CoLA(), "layers", rank=512, init="random")
+    convert(crnet, CRNet(), "layers", rank=448, init="random")
     assert [round(size(m) / 1e6, 1) for m in (dense, cola, crnet)] == [1339.1, 609.3, 582.4]
 
 
@@ -94,7 +94,7 @@ def test_the_published_numbers() -> None:
 def test_a_budget_finds_the_published_rank() -> None:
     with torch.device("meta"):
         model = Llama(n_layer=24, n_head=32, n_embd=2048, hidden=5461)
-    convert(model, "crnet", "layers", budget=583_000_000)
+    convert(model, "crnet", "layers", budget=583_000_000, init="random")
     assert model.layers[1].block.q.rank == 448
 
 

@@ -113,7 +113,9 @@ FAMILIES = {
     "pace": Family(lambda: (Net(), dopt.ReplicaStrategy(plan=plans.diloco(3), pace=dopt.LocalSteps(3)))),
     "hyperparameters": Family(_with_plan),
     "restart_points": Family(lambda: (Net(), dopt.DiLoCoStrategy(3), callbacks.RestartPoints("run", every_n_rounds=3))),
-    "low_rank": Family(lambda: (Net(), dopt.LocalSGDStrategy(3), callbacks.LowRank(2, targets=["up", "down"]))),
+    "low_rank": Family(
+        lambda: (Net(), dopt.LocalSGDStrategy(3), callbacks.LowRank(2, targets=["up", "down"], init="random"))
+    ),
     "pipeline": Family(_pipelines, ranks=4),
     "sharded": Family(lambda: (Net(), dopt.ShardedStrategy(gradients=dopt.Int8()))),
     "sharded_nodes": Family(lambda: (Net(), dopt.ShardedStrategy(between=plans.diloco(3), node_size=2)), 4, since=1),

@@ -64,7 +64,7 @@ class Factored(Regression):
         self.net = nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 32), nn.Linear(32, 1))
 
     def configure_callbacks(self):
-        return LowRank(0.5, "factored")
+        return LowRank(0.5, "factored", init="random")
 
 
 class Compiled(Regression):

@@ -207,7 +207,7 @@ class Trial:
         dense, _ = self.by_hand
         if self.case.low_rank is None:
             return
-        options = {"rank": 0.25} | self.case.low_rank
+        options = {"rank": 0.25, "init": "random"} | self.case.low_rank
         (found,) = self.run(ADAM, lambda: "auto", devices=1, callbacks=lambda: [LowRank(**options)], resumes=True)
         self._check_resume(found)
         layers = {_layer(name) for name, has_values in dense.gradients.items() if has_values}

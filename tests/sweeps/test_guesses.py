@@ -1,13 +1,12 @@
 """The guesses of the reference, against what is known about public optimizers and pretrained models."""
 
-import contextlib
 import copy
 
 import pytest
 import timm
 import torch
 
-from lightning_dopt import lowrank, plans
+from lightning_dopt import plans
 from lightning_dopt.engine.masked_gradients import MaskedGradients
 from lightning_dopt.engine.writes import Writes
 from lightning_dopt.outer import roles_of
@@ -47,42 +46,34 @@ def test_only_optimizers_that_normalize_their_steps_get_the_gains_of_adam(monkey
     assert like_sgd == {name for name in growth if "rmsproptf" in name}
 
 
-def gpt2(pretrained):
+def gpt2():
     model = transformers.AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
-    model = model if pretrained else type(model)(model.config)
     tokens = torch.arange(1000, 1016)[None]
     return model, lambda: model(tokens, labels=tokens).loss
 
 
-def encoder(pretrained):
+def encoder():
     model = transformers.AutoModel.from_pretrained("sentence-transformers/all-MiniLM-L6-v2")
-    model = model if pretrained else type(model)(model.config)
     return model, lambda: model(torch.arange(1000, 1016)[None]).pooler_output.square().mean()
 
 
-def resnet(pretrained):
-    model = timm.create_model("resnet18.a1_in1k", pretrained=pretrained)
+def resnet():
+    model = timm.create_model("resnet18.a1_in1k", pretrained=True)
     return model, lambda: model(torch.randn(2, 3, 64, 64)).logsumexp(1).mean()
 
 
 @pytest.mark.pretrained
 @pytest.mark.parametrize("load", [gpt2, encoder, resnet])
 class TestOnPretrainedModels:
-    @pytest.mark.parametrize("pretrained", [True, False])
-    def test_trained_weights(self, load, pretrained):
-        model, _ = load(pretrained)
-        with pytest.raises(ValueError, match="seems to be trained") if pretrained else contextlib.nullcontext():
-            lowrank.convert(model, "factored", rank=8)
-
     def test_roles(self, load):
-        model, _ = load(True)
+        model, _ = load()
         roles = roles_of(model)
         assert [name for name in roles if roles[name] == "head"] == ["transformer.wte.weight"] * (load is gpt2)
         assert sum(is_vocabulary(weight.shape) for weight in model.parameters()) == (load is not resnet)
         assert Sender.of(dict(model.named_parameters()), [], roles).mostly_tables == (load is encoder)
 
     def test_copies_masks_and_writes(self, load):
-        model, loss = load(True)
+        model, loss = load()
         optimizer = timm.optim.create_optimizer_v2(model, "adafactor", lr=1e-4)
         writes = Writes(model.parameters())
         masks = MaskedGradients(plans.slow_link(), dict(model.named_parameters()), 2)

@@ -69,7 +69,7 @@ def cases():
     for precision in get_args(_PRECISION_INPUT_STR):
         found[precision] = Case(options=partial(dict, precision=precision))
     found["16-true"] = replace(found["16-true"], optimizer=plain_sgd)  # Adam's epsilon is zero in float16
-    converted = {"model": lambda: lowrank.convert(NextToken(), "crnet", rank=0.25), "low_rank": None}
+    converted = {"model": lambda: lowrank.convert(NextToken(), "crnet", rank=0.25, init="random"), "low_rank": None}
     for name in ("BackboneFinetuning", "BaseFinetuning"):
         found[name] = replace(found[name], advice={"LowRank": ("call lowrank.convert first", converted)})
     found["lr_find"] = Case(before=lambda made, module: Tuner(made).lr_find(module, num_training=14, **SEARCH))

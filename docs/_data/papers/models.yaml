@@ -72,12 +72,12 @@
   arxiv: "2502.10940"
   name: lightning_dopt.lowrank.CoLA
   basis: equations
-  command: dopt fit -c llm/ddp --trainer.callbacks+=lightning_dopt.callbacks.LowRank --trainer.callbacks.blocks blocks --trainer.callbacks.rank 32 --trainer.callbacks.method cola
+  command: dopt fit -c llm/ddp --trainer.callbacks+=lightning_dopt.callbacks.LowRank --trainer.callbacks.blocks blocks --trainer.callbacks.rank 32 --trainer.callbacks.method cola --trainer.callbacks.init random
 - title: "SLTrain: a sparse plus low-rank approach for parameter and memory efficient pretraining"
   arxiv: "2406.02214"
   name: lightning_dopt.lowrank.SLTrain
   basis: equations
-  command: dopt fit -c llm/ddp --trainer.callbacks+=lightning_dopt.callbacks.LowRank --trainer.callbacks.blocks blocks --trainer.callbacks.rank 32 --trainer.callbacks.method sltrain
+  command: dopt fit -c llm/ddp --trainer.callbacks+=lightning_dopt.callbacks.LowRank --trainer.callbacks.blocks blocks --trainer.callbacks.rank 32 --trainer.callbacks.method sltrain --trainer.callbacks.init random
 - title: "LoRA: Low-Rank Adaptation of Large Language Models"
   arxiv: "2106.09685"
   name: lightning_dopt.lowrank.LoRA

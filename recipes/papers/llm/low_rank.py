@@ -46,15 +46,15 @@ def make(method: Any, args: argparse.Namespace, seed: int) -> Llama:
     if method is None or method == "galore":
         return model
     if isinstance(method, (CRNet, LoRA)):
-        convert(model, method, "layers", rank=args.rank)
+        convert(model, method, "layers", rank=args.rank, init="random")
         return model
     budget = sum(p.numel() for p in make(CRNet(), args, seed).parameters())
     if method == "narrow":
         return narrow(budget, budget / sum(p.numel() for p in model.parameters()), args)
     if method == "middle":
-        convert(model, CRNet(), "layers", budget=budget, profile="middle")
+        convert(model, CRNet(), "layers", budget=budget, profile="middle", init="random")
     else:
-        convert(model, method, "layers", budget=budget)
+        convert(model, method, "layers", budget=budget, init="random")
     return model
 
 

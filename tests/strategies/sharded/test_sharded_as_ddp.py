@@ -176,7 +176,7 @@ class Blocks(Regressor):
 
 def test_low_rank_methods_take_the_steps_of_ddp():
     def low(method):
-        return {"callbacks": [LowRank(2, method, "blocks", ["0", "2"])], "max_steps": 2}
+        return {"callbacks": [LowRank(2, method, "blocks", ["0", "2"], init="random")], "max_steps": 2}
 
     def job(rank):
         for method in ("crnet", lowrank.CRNet(recompute="inverse"), "sltrain"):
