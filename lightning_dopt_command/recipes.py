@@ -20,7 +20,7 @@ HELP = """usage: dopt recipes [GROUP | --all | copy NAME [--force] | run NAME [O
   dopt recipes                    the recipes that most users need, and the groups of the others
   dopt recipes GROUP              the name of each recipe of a group, and what it does; --all for every group
   dopt recipes copy NAME          write its YAML file and its sample data into the current folder
-  dopt recipes copy NAME --force  also where that replaces other files
+  dopt recipes copy NAME --force  also where that replaces an edited copy
   dopt fit -c NAME [OPTION ...]   run it without a copy
   dopt recipes run NAME [OPTION ...]
                                   run a comparison, which prints a table; --help lists its options"""
@@ -220,19 +220,22 @@ def _summary(file: Path) -> str:
 def _copy(recipe: Path, force: bool) -> str:
     samples = sorted(recipe.with_suffix("").glob("*.jsonl"))
     own = Path(recipe.name) if force else _name_of_copy(recipe)
-    copies = {own: recipe.read_bytes()} | {Path(file.name): file.read_bytes() for file in samples}
+    kept = [file.name for file in samples if Path(file.name).exists()]
+    copies = {own: recipe.read_bytes()} | {
+        Path(file.name): file.read_bytes() for file in samples if file.name not in kept
+    }
     if samples:  # without a path, the copy would read the package's file
         entry = f" path: {samples[0].name}  # a file or a folder".encode()
         copies[own] = re.sub(rb" path: null.*", entry, recipe.read_bytes())
     try:
-        differ = [str(copy) for copy, content in copies.items() if copy.exists() and copy.read_bytes() != content]
-        if differ and not force:
-            raise BadInputError(f"would overwrite {', '.join(differ)}: use a different folder, or add --force")
+        if not force and own.exists() and own.read_bytes() != copies[own]:
+            raise BadInputError(f"would overwrite {own}: use a different folder, or add --force")
         for copy, content in copies.items():
             copy.write_bytes(content)
     except OSError as error:
         raise BadInputError(f"cannot write {error.filename}: {error.strerror}") from error
-    return f"wrote {', '.join(map(str, copies))}: run it with `dopt fit -c {own}`"
+    others = f", and kept your {', '.join(kept)} in place of the examples" if kept else ""
+    return f"wrote {', '.join(map(str, copies))}{others}: run it with `dopt fit -c {own}`"
 
 
 def _name_of_copy(recipe: Path) -> Path:

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import csv
 import json
-import re
 from pathlib import Path
 from typing import Any, TextIO
 
 from typing_extensions import override
 
+from lightning_dopt.export.cells import spreadsheet_cell
+from lightning_dopt.files.terminal import printable
 from lightning_dopt.lightning import Callback, LightningDataModule, LightningModule
+from lightning_dopt_command import atomic
 
 from ._common.errors import InputError
 
 Row = dict[str, Any]
 ENDINGS = (".csv", ".jsonl")
-_FORMULA = re.compile(r"[\t\r]|\s*[-=+@\uff1d\uff0b\uff0d\uff20]")
-_NUMBER_OR_DATE = re.compile(r"\s*\.?\d[-+\d/:.,eE% ]*")
-_SHOWN_AS_WRITTEN = re.compile(r"-?(0|[1-9]\d{0,10})(\.\d*[1-9])?")
 
 
 class Inputs(LightningDataModule):
@@ -65,16 +64,23 @@ class PredictionFile(Callback):
     def on_predict_end(self, trainer: Any, pl_module: LightningModule) -> None:
         blank = dict.fromkeys(next(iter(self._predictions.values()), ()))
         rows = [_joined(row, self._predictions.get(k, blank)) for k, row in enumerate(trainer.datamodule.rows)]
+        try:
+            with atomic.replacing(self.path.resolve()) as temporary:
+                self._write(rows, temporary)
+        except OSError as error:
+            raise InputError(f"cannot write {self.path}: {error.strerror}") from error
+        line = f"Wrote {len(self._predictions):,} prediction(s) to {self.path}"
+        if len(rows) > len(self._predictions):
+            line += f"; {len(rows) - len(self._predictions):,} more row(s) have none"
+        print(printable(line), flush=True)
+
+    def _write(self, rows: list[Row], path: Path) -> None:
         # Names of files need not be valid Unicode.
-        with self.path.open("w", encoding="utf-8", errors="backslashreplace", newline="") as file:
+        with path.open("w", encoding="utf-8", errors="backslashreplace", newline="") as file:
             if self.path.suffix.lower() == ".csv":
                 _write_csv(rows, file)
             else:
                 file.writelines(f"{_json(row)}\n" for row in rows)
-        line = f"Wrote {len(self._predictions):,} prediction(s) to {self.path}"
-        if len(rows) > len(self._predictions):
-            line += f"; {len(rows) - len(self._predictions):,} more row(s) have none"
-        print(line, flush=True)
 
 
 def _joined(row: Row, prediction: Row) -> Row:
@@ -94,17 +100,6 @@ def _write_csv(rows: list[Row], file: TextIO) -> None:
     writer = csv.writer(file, quoting=csv.QUOTE_NONNUMERIC)
     writer.writerow(map(spreadsheet_cell, columns))
     writer.writerows([spreadsheet_cell(row.get(name)) for name in columns] for row in rows)
-
-
-def spreadsheet_cell(value: Any) -> Any:
-    """Put an apostrophe before a text that a spreadsheet would run as a formula, or change into a number or a date."""
-    if value is None or isinstance(value, int | float):
-        return value
-    text = _json(value) if isinstance(value, list | dict) else str(value)
-    is_interpreted = _FORMULA.match(text) or _NUMBER_OR_DATE.fullmatch(text)
-    if is_interpreted and not _SHOWN_AS_WRITTEN.fullmatch(text):
-        return f"'{text}"
-    return text
 
 
 def _json(value: Any) -> str:

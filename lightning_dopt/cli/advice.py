@@ -13,6 +13,7 @@ from typing import Any
 
 import lightning_dopt_command
 from lightning_dopt._utils.patch import patched
+from lightning_dopt.files.terminal import printable
 from lightning_dopt.lightning import Trainer, pytorch  # type: ignore[attr-defined]
 
 _OURS = {Path(__file__).parents[1], Path(lightning_dopt_command.__file__).parent}
@@ -60,7 +61,7 @@ def advice_as_options(strategy: object) -> Iterator[None]:
 
     def formatwarning(message: Any, category: type[Warning], filename: str, *place: Any, **more: Any) -> str:
         if not _OURS.isdisjoint(Path(filename).parents):
-            return f"warning: {as_options(str(message), options)}\n"
+            return f"warning: {printable(as_options(str(message), options))}\n"
         return usual(message, category, filename, *place, **more)
 
     def rewrite(record: logging.LogRecord) -> bool:

@@ -9,6 +9,7 @@ import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from lightning_dopt.files.terminal import printable
 from lightning_dopt.lightning import fabric, pytorch  # type: ignore[attr-defined]
 
 _INFOS = re.compile(
@@ -65,7 +66,9 @@ def hide_hints_about(module: object, words: Sequence[str]) -> None:
 
 
 def _is_worth_showing(record: logging.LogRecord) -> bool:
-    return not _INFOS.match(str(record.msg))
+    """Also escape the control characters that the name of a file or a class may bring."""
+    record.msg, record.args = printable(record.getMessage()), ()
+    return not _INFOS.match(record.msg)
 
 
 def _ignore(messages: tuple[str, ...]) -> None:

@@ -21,6 +21,8 @@ from lightning_dopt.comparison import spread
 from lightning_dopt.comparison.results import Sweep, Trial
 from lightning_dopt.comparison.runs import Target
 from lightning_dopt.comparison.task import TEST
+from lightning_dopt.export.cells import spreadsheet_cell
+from lightning_dopt_command import atomic
 
 AXES = {"step": "steps", "bytes": "bytes per rank", "seconds": "seconds on the link"}
 
@@ -161,7 +163,8 @@ def _can_write(file: Path, package: str) -> bool:
 
 
 def _write_csv(file: Path, rows: Sequence[Mapping[str, Any]]) -> None:
-    with file.open("w", newline="", encoding="utf-8") as stream:
-        writer = csv.DictWriter(stream, list(dict.fromkeys(name for row in rows for name in row)))
-        writer.writeheader()
-        writer.writerows(rows)
+    columns = list(dict.fromkeys(name for row in rows for name in row))
+    with atomic.replacing(file) as temporary, temporary.open("w", newline="", encoding="utf-8") as stream:
+        writer = csv.writer(stream)
+        writer.writerow(map(spreadsheet_cell, columns))
+        writer.writerows([spreadsheet_cell(row.get(name)) for name in columns] for row in rows)

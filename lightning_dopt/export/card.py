@@ -13,6 +13,7 @@ import yaml
 from lightning_dopt.export import division
 from lightning_dopt.files.terminal import printable
 from lightning_dopt.lowrank.notes import OTHER_DATA
+from lightning_dopt_command import atomic
 
 _MARK = "<!-- Written by dopt export. Remove this line, and a later export keeps this file. -->"
 _HUB_NAME = re.compile(r"\w[\w.-]*(/[\w.-]+)?")
@@ -31,7 +32,7 @@ def write(folder: Path, about: Mapping[str, Any], code: str, step: str) -> None:
     """
     for file in (folder / "README.md", folder / "model_card.md"):
         if not file.exists() or _MARK.encode() in file.read_bytes():
-            file.write_text(_text(folder, about, code, step), encoding="utf-8")
+            atomic.write(file, _text(folder, about, code, step).encode(), durable=False)
             return
 
 
@@ -49,7 +50,7 @@ def _text(folder: Path, about: Mapping[str, Any], code: str, step: str) -> str:
         summary += f" Its pretrained layers were shrunk to a low rank. **{OTHER_DATA.capitalize()}.**"
     if facts.get(division.MARK) is not None:
         summary += f" **{division.NOTE.capitalize()}.**"
-    parts = [_metadata(about, facts), _MARK, f"# {name}", summary, "## Load it", _usage(folder, name, code)]
+    parts = [_metadata(about, facts), _MARK, f"# {_literal(name)}", summary, "## Load it", _usage(folder, name, code)]
     if facts.get("metrics"):
         parts += ["## Losses", _metrics(facts["metrics"])]
     if facts.get("data"):

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import io
+import json
 import shutil
 import tempfile
 import zipfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank.convert import conversions
 from lightning_dopt_command.system.files import in_order
 
@@ -31,7 +33,14 @@ def describe(
         prefix: Prefix of the model's entries in the state dict of the ``LightningModule``.
         files: Are exported with it, such as the settings of a processor of images.
         merge: Export a whole model, into which ``peft`` merges the adapter. Checkpoints must hold all of them.
+
+    Raises:
+        ValueError: no export would give the model's outputs, as with prompt tuning or with another active adapter.
     """
+    if reason := obstacle(model):
+        raise RefusalError(
+            f"describe: {reason} cannot be exported; remove this call, and use the model's save_pretrained()"
+        )
     adapter: Any = getattr(model, "peft_config", {}).get(ADAPTER)
     is_whole = merge or adapter is None
     if is_whole and hasattr(model, "get_base_model"):
@@ -58,6 +67,29 @@ def describe(
     elif converted := conversions(model, prefix):
         about["low_rank"] = converted
     return about
+
+
+def obstacle(model: Any) -> str:
+    """Return what keeps the adapters of a model from being exported; it is empty if nothing does."""
+    configs = getattr(model, "peft_config", None)
+    if not configs:
+        return ""
+    active = model.active_adapters() if callable(model.active_adapters) else model.active_adapters
+    if list(active) != [ADAPTER]:
+        return f"the active adapters {list(active)}, unlike {[ADAPTER]},"
+    return str(configs[ADAPTER].peft_type.value) if configs[ADAPTER].is_prompt_learning else ""
+
+
+def has_own_config(about: Mapping[str, Any]) -> bool:
+    """Return whether a described model has a class of configuration that only the user's code knows."""
+    if about.get("kind") != "transformers" or not {"class", "files"} <= about.keys():
+        return False
+    import transformers
+
+    with zipfile.ZipFile(io.BytesIO(about["files"].numpy().tobytes())) as archive:
+        is_known = json.loads(archive.read("config.json")).get("model_type") in transformers.CONFIG_MAPPING
+    # If the class is unknown too, the model is from a newer transformers.
+    return about["class"] == "PreTrainedModel" or (hasattr(transformers, about["class"]) and not is_known)
 
 
 def _resized(model: Any, base: str | None) -> dict[str, Any]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import re
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +16,10 @@ from lightning_dopt.checkpoints import addresses, shard_folders
 from lightning_dopt.checkpoints.rank_files import UNFINISHED
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import adapters, card, division, formats
+from lightning_dopt.export.causal_lm import has_own_config
 from lightning_dopt.export.mean_model import mean_checkpoint
 from lightning_dopt.export.run_losses import last_losses
+from lightning_dopt.files import first_line
 from lightning_dopt.lowrank import in_checkpoints, merged
 from lightning_dopt.lowrank.notes import without_advice
 from lightning_dopt.pretrained import causal_lm
@@ -33,7 +36,7 @@ _OF_A_MODEL = re.compile(
     r"(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)(\.index\.json)?|(adapter_|generation_)?config\.json"
     r"|low_rank\.(json|safetensors)"
     r"|extra_state\.pt|chat_template\.jinja|tokenizer\.(json|model)|(added_tokens|special_tokens_map|adapter_training)\.json"
-    r"|other_division\.json"
+    r"|other_division\.json|additional_chat_templates|chat_template\.json|(tokenizer|(video_)?(pre)?processor)_config\.json"
 )
 """Files of an earlier model, which loaders would mix with those of the new one."""
 
@@ -94,6 +97,8 @@ def export_checkpoint(
         saved = _read(source, trust, start, store_options, step)
         division.migrate_checkpoint(saved)
         merged.unmerge_checkpoint(saved)
+        if has_own_config(saved.get(formats.KEY) or {}):
+            saved[formats.KEY] = {key: value for key, value in saved[formats.KEY].items() if key == "low_rank"} or None
         about = saved.get(formats.KEY) or {}
         if converted := in_checkpoints.conversions_in(saved, about):
             saved[formats.KEY] = {**about, "low_rank": converted}
@@ -103,22 +108,53 @@ def export_checkpoint(
     if not saved["state_dict"]:
         raise RefusalError(f"{checkpoint} holds no weights")
     target.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=target, prefix=".export") as part:  # an error leaves the old model whole
+    with _writing(folder), tempfile.TemporaryDirectory(dir=target, prefix=".export") as part:
         code = formats.write(saved["state_dict"], saved.get(formats.KEY), Path(part))
-        new = {file.name for file in Path(part).iterdir()}
-        _refuse_files(target, {name for name in new if (target / name).exists()}, overwrite)
-        for name in new:
-            if Path(part, name).is_file():  # safetensors lets only the owner read its files
-                Path(part, name).chmod(target.stat().st_mode & 0o666)
-            held.replace(Path(part, name), target / name)
-    for name in old - new:
-        held.remove(target / name)
+        old |= {file.name for file in Path(part).iterdir() if os.path.lexists(target / file.name)}
+        _refuse_files(target, old, overwrite)
+        _swap(target, old, Path(part))
     when = f" of step {saved['global_step']}" if "global_step" in saved else ""
     if UNFINISHED in saved:
         when += f" (its run had not finished: saved at {saved[UNFINISHED]})"
-    card.write(target, saved.get(formats.KEY) or {}, code, when)
+    with _writing(folder):
+        card.write(target, saved.get(formats.KEY) or {}, code, when)
     when += saved.get(_BEHIND, "")
     return f"{folder} has the model{when}; load it with {card.with_folder(code, str(target))}"
+
+
+@contextmanager
+def _writing(folder: str | os.PathLike[str]) -> Iterator[None]:
+    """Name the folder if a write fails, as on a full disk."""
+    from safetensors import SafetensorError
+
+    try:
+        yield
+    except FileExistsError:
+        raise
+    except (OSError, SafetensorError) as error:
+        raise OSError(f"cannot write {folder}: {first_line(error)}") from error
+
+
+def _swap(folder: Path, old: set[str], part: Path) -> None:
+    """Move the old model into ``part``, and the new one out of it. An error moves all back.
+
+    The old weights leave first and the new ones come last, so a killed process leaves no mixture that loads.
+    """
+    new = sorted(part.iterdir(), key=lambda file: _is_of_weights(file.name))
+    for file in filter(Path.is_file, new):  # safetensors lets only the owner read its files
+        file.chmod(folder.stat().st_mode & 0o666)
+    aside = part / ".earlier"
+    aside.mkdir()
+    moves = [(folder / name, aside / name) for name in sorted(old, key=_is_of_weights, reverse=True)]
+    with ExitStack() as undo:
+        for source, target in (*moves, *((file, folder / file.name) for file in new)):
+            held.replace(source, target)
+            undo.callback(held.replace, target, source)
+        undo.pop_all()
+
+
+def _is_of_weights(name: str) -> bool:
+    return name.endswith((".safetensors", ".bin"))
 
 
 def _merged(adapter: Path, base: str | None) -> dict[str, Any]:
@@ -135,7 +171,8 @@ def _without_adapter(saved: Mapping[str, Any], base: str | None) -> dict[str, An
     if about is None or about.get("kind") != "peft":
         return {}
     with tempfile.TemporaryDirectory() as adapter:
-        formats.write(saved["state_dict"], about, Path(adapter))
+        with _writing(adapter):
+            formats.write(saved["state_dict"], about, Path(adapter))
         return _merged(Path(adapter), base)
 
 

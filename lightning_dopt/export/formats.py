@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -195,7 +196,9 @@ def _plain(state: State, folder: Path) -> str:
     _save(tensors, folder / "model.safetensors")
     code = 'safetensors.torch.load_file(FOLDER + "/model.safetensors")'
     if others:
-        torch.save(others, folder / "extra_state.pt")
+        packed = io.BytesIO()
+        torch.save(others, packed)  # torch hides the cause if it fails to write a file
+        (folder / "extra_state.pt").write_bytes(packed.getbuffer())
         code += ' | torch.load(FOLDER + "/extra_state.pt")'
     return f"module.load_state_dict({code})"
 

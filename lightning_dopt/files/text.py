@@ -46,8 +46,6 @@ _NOT_TEXT = {
     rb"\{\\rtf": "is rich text (RTF); save it as plain text",
 }
 _START = 512
-_MARKED = "surrogateescape"
-"""Bad bytes become marks, so that a refusal can name their line."""
 _UNDECODED = re.compile("[\udc80-\udcff]")
 
 
@@ -105,15 +103,13 @@ def lines(file: File, encoding: str | None = None, *, longest: int = -1) -> Iter
             number += line.endswith("\n")
 
 
-def read_text(file: File, encoding: str | None = None, size: int = -1, *, errors: str = _MARKED) -> str:
+def read_text(file: File, encoding: str | None = None, size: int = -1) -> str:
     """Return the :func:`lines` of a file as one text, or its first ``size`` characters.
-
-    With ``errors="replace"``, bytes of another encoding are replaced, and not refused.
 
     Raises:
         FileError: see :func:`lines`.
     """
-    with _text(file, encoding, errors) as stream:
+    with _text(file, encoding) as stream:
         text = stream.read(size + 1 if size >= 0 else -1)  # one more for a byte order mark
         return _checked(text, file, 1, stream.encoding)[: size if size >= 0 else None]
 
@@ -151,7 +147,7 @@ def _binary(file: File) -> Iterator[io.BufferedReader]:
 
 
 @contextmanager
-def _text(file: File, encoding: str | None, errors: str = _MARKED) -> Iterator[TextIO]:
+def _text(file: File, encoding: str | None) -> Iterator[TextIO]:
     with _binary(file) as stream:
         start = stream.peek(_START)[:_START]
         for magic, cause in _NOT_TEXT.items():
@@ -160,7 +156,8 @@ def _text(file: File, encoding: str | None, errors: str = _MARKED) -> Iterator[T
         found = json.detect_encoding(start)
         chosen = encoding if encoding and found == "utf-8" else found.removesuffix("-sig")
         try:
-            with io.TextIOWrapper(stream, chosen, errors=errors) as text:
+            # Bad bytes become marks, so that _checked() can name their line.
+            with io.TextIOWrapper(stream, chosen, errors="surrogateescape") as text:
                 yield text
         except UnicodeError as error:
             kind = CutOffError if "truncated" in str(error) else EncodingError

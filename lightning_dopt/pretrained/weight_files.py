@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-import math
 import os
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -18,32 +17,12 @@ from lightning_dopt.files import first_line, read_text
 
 _SINGLE = "model.safetensors"
 _INDEX = "model.safetensors.index.json"
-_DTYPES = {
-    "F64": torch.float64,
-    "F32": torch.float32,
-    "F16": torch.float16,
-    "BF16": torch.bfloat16,
-    "I64": torch.int64,
-    "U8": torch.uint8,
-    "BOOL": torch.bool,
-}
-_CHUNK = 1 << 20
-"""Elements that are read and converted at a time."""
-_LARGEST_HEADER = 100_000_000
-_SAMPLE = 1 << 12
-
-
-class _File(NamedTuple):
-    path: str
-    entries: dict[str, Any]
-    start: int
-    """The position at which the header ends."""
+_DTYPES = ("F64", "F32", "F16", "BF16", "I64", "U8", "BOOL")
+_SAMPLE = 1 << 10
 
 
 class WeightFiles:
-    """The safetensors files of a model. They are read, not mapped: a mapped file counts whole against limits on memory.
-
-    The reader of ``safetensors`` 0.8 maps a file to open it, also with ``backend="pread"``, and reads a whole tensor for a slice.
+    """The safetensors files of a model. A file is opened for each tensor, so that its mapped pages are released again.
 
     Args:
         name: On the hub, or a folder.
@@ -54,7 +33,7 @@ class WeightFiles:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self._opened: dict[str, _File] = {}
+        self._paths: dict[str, str] = {}
         index = None
         if not os.path.isfile(os.path.join(name, _SINGLE)):  # transformers prefers it, too
             try:
@@ -64,14 +43,15 @@ class WeightFiles:
         self.file_of: dict[str, str]
         """The file of each tensor."""
         if index is None:
-            self.file_of = dict.fromkeys(self._file(_SINGLE).entries, _SINGLE)
+            with self._open(_SINGLE) as tensors:
+                self.file_of = dict.fromkeys(tensors.keys(), _SINGLE)
         else:
             self.file_of = dict(json.loads(read_text(index))["weight_map"])
 
     def _open_single_instead(self, error: OSError) -> None:
         """A missing index and a hub that does not answer raise the same class of error."""
         try:
-            self._file(_SINGLE)
+            self._path(_SINGLE)
         except OSError as second:
             if error.__cause__ is None:  # the hub has answered that there is no index
                 raise
@@ -79,37 +59,32 @@ class WeightFiles:
 
     def read(self, key: str, dtype: torch.dtype | None = None) -> Tensor:
         """Read a tensor, and convert it to ``dtype`` if that is given."""
-        with self._at(key) as (entry, stream):
-            if entry["dtype"] not in _DTYPES:
-                raise RefusalError(f"{key} is stored as {entry['dtype']}; take the unquantized model")
-            stored = _DTYPES[entry["dtype"]]
-            first, last = entry["data_offsets"]
-            if last - first != math.prod(entry["shape"]) * stored.itemsize:
-                raise _damaged(stream.name)
-            tensor = torch.empty(entry["shape"], dtype=dtype or stored)
-            for chunk in torch.split(tensor.view(-1), _CHUNK):
-                data = bytearray(stream.read(len(chunk) * stored.itemsize))
-                chunk.copy_(torch.frombuffer(data, dtype=stored))
-        return tensor
+        with self._open(self.file_of[key]) as tensors:
+            if (stored := tensors.get_slice(key).get_dtype()) not in _DTYPES:
+                raise RefusalError(f"{key} is stored as {stored}; take the unquantized model")
+            tensor: Tensor = tensors.get_tensor(key)
+            return tensor.to(dtype or tensor.dtype, copy=True)
 
     def samples(self) -> dict[str, int]:
-        """Return hashes of the first bytes of each tensor in the files that have been opened, or that the folder has."""
+        """Return hashes of the first elements of each tensor in the files that have been opened, or that the folder has."""
         hashes = {}
         for key, file in self.file_of.items():
-            if file in self._opened or os.path.isfile(os.path.join(self.name, file)):
-                with self._at(key) as (entry, stream):
-                    first, last = entry["data_offsets"]
-                    hashes[key] = zlib.crc32(stream.read(min(_SAMPLE, last - first)))
+            if file in self._paths or os.path.isfile(os.path.join(self.name, file)):
+                with self._open(file) as tensors:
+                    first = tensors.get_tensor(key).flatten()[:_SAMPLE]
+                    hashes[key] = zlib.crc32(first.view(torch.uint8).numpy().tobytes())
         return hashes
 
     @contextmanager
-    def _at(self, key: str) -> Iterator[tuple[dict[str, Any], BinaryIO]]:
-        file = self._file(self.file_of[key])
-        if key not in file.entries:
-            raise RefusalError(f"{file.path} lacks {key}, although {_INDEX} lists it; download the model again")
-        with open(file.path, "rb") as stream:
-            stream.seek(file.start + file.entries[key]["data_offsets"][0])
-            yield file.entries[key], stream
+    def _open(self, file: str) -> Iterator[Any]:
+        from safetensors import SafetensorError, safe_open
+
+        path = self._path(file)
+        try:
+            with safe_open(path, "pt") as tensors:
+                yield tensors
+        except SafetensorError as error:
+            raise RefusalError(f"{path} is damaged or incomplete; download it again ({first_line(error)})") from error
 
     def _fetch(self, file: str) -> str:
         from transformers.utils.hub import cached_file
@@ -119,28 +94,7 @@ class WeightFiles:
             raise FileNotFoundError(f"{self.name} has no {file}")
         return str(path)
 
-    def _file(self, file: str) -> _File:
-        if file not in self._opened:
-            self._opened[file] = _open(self._fetch(file))
-        return self._opened[file]
-
-
-def _open(path: str) -> _File:
-    """Read the header of a file: its length in eight bytes, then JSON."""
-    with open(path, "rb") as stream:
-        length = int.from_bytes(stream.read(8), "little")
-        if length > _LARGEST_HEADER:
-            raise _damaged(path)
-        try:
-            entries = dict(json.loads(stream.read(length)))
-            entries.pop("__metadata__", None)
-            end = max(entry["data_offsets"][1] for entry in entries.values())
-        except (ValueError, TypeError, LookupError) as error:
-            raise _damaged(path) from error
-    if 8 + length + end != os.path.getsize(path):
-        raise _damaged(path)
-    return _File(path, entries, 8 + length)
-
-
-def _damaged(path: str) -> RefusalError:
-    return RefusalError(f"{path} is damaged or incomplete; download it again")
+    def _path(self, file: str) -> str:
+        if file not in self._paths:
+            self._paths[file] = self._fetch(file)
+        return self._paths[file]

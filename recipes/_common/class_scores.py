@@ -1,14 +1,16 @@
-"""The scores of a classifier's test, from torchmetrics, and their tables."""
+"""The scores of a classifier's test, and their tables. Their memory grows with the classes, and not with their square."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.nn import functional
-from torchmetrics import MeanMetric, classification
+from torchmetrics import MeanMetric, Metric
+from torchmetrics.utilities import dim_zero_cat
 
 from lightning_dopt.files.terminal import printable
 
@@ -16,6 +18,49 @@ _IGNORED = -100
 """The label of an example that only fills a batch."""
 _WIDEST_MATRIX = 20
 _MISTAKES_SHOWN = 15
+MANY_CLASSES = 1000
+"""With more classes, a test has no whole confusion matrix, and does not log each class."""
+
+
+class MeanF1(Metric):
+    """The mean F1 of the classes that occur as a label or a prediction. That of torchmetrics builds a confusion matrix."""
+
+    higher_is_better = True
+    full_state_update = False
+    right: Tensor
+    mentions: Tensor
+
+    def __init__(self, classes: int) -> None:
+        super().__init__()
+        for name in ("right", "mentions"):
+            self.add_state(name, torch.zeros(classes, dtype=torch.long), dist_reduce_fx="sum")
+
+    def update(self, predictions: Tensor, labels: Tensor) -> None:
+        """Count a batch."""
+        counts = (labels != _IGNORED).long()
+        self.right.index_add_(0, predictions, (predictions == labels).long())
+        self.mentions.index_add_(0, predictions, counts).index_add_(0, labels * counts, counts)
+
+    def compute(self) -> Tensor:
+        """Return the mean."""
+        scores = 2 * self.right / self.mentions.clamp(min=1)
+        return scores.sum() / (self.mentions > 0).sum().clamp(min=1)
+
+
+class _Pairs(Metric):
+    """The label and the prediction of each example."""
+
+    pairs: list[Tensor]
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.add_state("pairs", [], dist_reduce_fx="cat")
+
+    def update(self, predictions: Tensor, labels: Tensor) -> None:
+        self.pairs.append(torch.stack([labels, predictions], 1))
+
+    def compute(self) -> Tensor:
+        return dim_zero_cat(self.pairs)
 
 
 class ClassScores:
@@ -23,44 +68,45 @@ class ClassScores:
 
     def __init__(self, names: Sequence[str], device: torch.device) -> None:
         self._names = names
-        options: dict[str, Any] = {"num_classes": max(2, len(names)), "ignore_index": _IGNORED}
-        metrics = {
-            "acc": classification.MulticlassAccuracy(average="micro", **options),
-            "precision": classification.MulticlassPrecision(average=None, **options),
-            "recall": classification.MulticlassRecall(average=None, **options),
-            "f1": classification.MulticlassF1Score(average=None, **options),
-            "matrix": classification.MulticlassConfusionMatrix(**options),
-        }
-        self._metrics: dict[str, Any] = {name: metric.to(device) for name, metric in metrics.items()}
+        self._pairs = _Pairs().to(device)
         self._loss = MeanMetric().to(device)
 
     def update(self, logits: Tensor, labels: Tensor) -> None:
         """Add a batch."""
         losses = functional.cross_entropy(logits, labels, ignore_index=_IGNORED, reduction="none")
         self._loss.update(losses, (labels != _IGNORED).float())
-        for metric in self._metrics.values():
-            metric.update(logits.argmax(-1), labels)
+        self._pairs.update(logits.argmax(-1), labels)
 
     def report(self) -> dict[str, Any]:
         """Return the scores over all ranks as JSON values. Collective.
 
         As in scikit-learn, a class that is neither a label nor a prediction is left out, and the confusion matrix has a
-        row for each true class.
+        row for each true class. ``mistakes`` has a true class, a prediction and their count, the most frequent first.
         """
-        values = {name: metric.compute().cpu() for name, metric in self._metrics.items()}
-        matrix = values["matrix"]
-        present = (matrix.sum(0) + matrix.sum(1)).nonzero()[:, 0].tolist()
-        classes = {}
-        for k in present:
-            scores = {name: float(values[name][k]) for name in ("precision", "recall", "f1")}
-            classes[self._names[k]] = scores | {"examples": int(matrix[k].sum())}
-        return {
-            "loss": float(self._loss.compute()),
-            "acc": float(values["acc"]),
-            "f1": float(values["f1"][present].mean()),
-            "classes": classes,
-            "confusion_matrix": matrix[present][:, present].tolist(),
+        rows = self._pairs.compute().view(-1, 2).tolist()
+        pairs = Counter((true, predicted) for true, predicted in rows if true != _IGNORED)
+        examples, predictions = (Counter(pair[side] for pair in pairs.elements()) for side in (0, 1))
+        present = sorted(examples.keys() | predictions.keys())
+        classes = {
+            self._names[k]: {
+                "precision": pairs[k, k] / max(1, predictions[k]),
+                "recall": pairs[k, k] / max(1, examples[k]),
+                "f1": 2 * pairs[k, k] / (examples[k] + predictions[k]),
+                "examples": examples[k],
+            }
+            for k in present
         }
+        wrong = sorted((-count, i, j) for (i, j), count in pairs.items() if i != j)
+        report = {
+            "loss": float(self._loss.compute()),
+            "acc": sum(pairs[k, k] for k in present) / max(1, pairs.total()),
+            "f1": sum(scores["f1"] for scores in classes.values()) / max(1, len(classes)),
+            "classes": classes,
+            "mistakes": [[self._names[i], self._names[j], -negated] for negated, i, j in wrong],
+        }
+        if len(present) <= MANY_CLASSES:
+            report["confusion_matrix"] = [[pairs.get((i, j), 0) for j in present] for i in present]
+        return report
 
 
 def as_text(report: dict[str, Any]) -> str:
@@ -69,19 +115,16 @@ def as_text(report: dict[str, Any]) -> str:
     for name, scores in report["classes"].items():
         shares = [f"{scores[key]:.3f}" for key in ("precision", "recall", "f1")]
         rows.append([name, *shares, f"{scores['examples']:,}"])
-    return printable(f"{_table(rows)}\n\n{_confusions(list(report['classes']), report['confusion_matrix'])}")
+    return printable(f"{_table(rows)}\n\n{_confusions(report)}")
 
 
-def _confusions(names: list[str], matrix: list[list[int]]) -> str:
-    by_class = dict(zip(names, matrix, strict=True))
+def _confusions(report: dict[str, Any]) -> str:
+    names = list(report["classes"])
     if len(names) <= _WIDEST_MATRIX:
-        rows = [[name, *map(str, counts)] for name, counts in by_class.items()]
+        rows = [[name, *map(str, counts)] for name, counts in zip(names, report["confusion_matrix"], strict=True)]
         return "Confusion matrix (rows: true class, columns: prediction)\n" + _table([["", *names], *rows])
-    mistakes = []
-    for true, counts in by_class.items():
-        mistakes += [(count, true, name) for name, count in zip(names, counts, strict=True) if count and name != true]
-    rows = [[true, name, str(count)] for count, true, name in sorted(mistakes, reverse=True)[:_MISTAKES_SHOWN]]
-    title = "Most frequent mistakes (`dopt test --output FILE.json` writes the whole confusion matrix)\n"
+    rows = [list(map(str, mistake)) for mistake in report["mistakes"][:_MISTAKES_SHOWN]]
+    title = "Most frequent mistakes (`dopt test --output FILE.json` writes all of them)\n"
     return title + _table([["true class", "prediction", "examples"], *rows])
 
 

@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from lightning_dopt.lightning import Trainer, _private
 
-from .class_scores import ClassScores, as_text
+from .class_scores import MANY_CLASSES, ClassScores, as_text
 from .data_sharing import gather
 from .errors import InputError
 from .history import METRIC, DividedData
@@ -71,14 +71,15 @@ class Classifier(WholeRun):
 
     @override
     def on_test_epoch_end(self) -> None:
-        """Log loss, accuracy, the mean F1, and the F1 of each class."""
+        """Log loss, accuracy, the mean F1, and the F1 of each class unless there are many."""
         assert self._scores is not None
         self.test_report = report = self._scores.report()
         self._scores = None
         if self.history.mark is not None:
             report[METRIC] = 1.0
         values = {f"test/{name}": report[name] for name in ("loss", "acc", "f1")}
-        values |= {f"test/f1/{name}": scores["f1"] for name, scores in report["classes"].items()}
+        if len(report["classes"]) <= MANY_CLASSES:
+            values |= {f"test/f1/{name}": scores["f1"] for name, scores in report["classes"].items()}
         self.log_dict(values, sync_dist=True)
 
     @override

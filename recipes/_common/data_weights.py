@@ -16,10 +16,10 @@ from dataclasses import astuple
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from lightning_dopt.export.cells import spreadsheet_cell
 from lightning_dopt.files import read_table
 from lightning_dopt.lightning import rank_zero_info
 
-from ..predictions import spreadsheet_cell
 from .errors import InputError
 
 T = TypeVar("T")

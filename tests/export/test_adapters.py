@@ -1,6 +1,7 @@
 """An export of a model with an adapter of peft has the logits of the trained model, or is refused."""
 
 import os
+from unittest import mock
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from lightning_dopt import export
 
 peft = pytest.importorskip("peft")
 transformers = pytest.importorskip("transformers")
+tokenizers = pytest.importorskip("tokenizers")
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
 WORDS = 40
@@ -44,10 +46,8 @@ def logits(model):
 
 def save(config, merge=False, wraps=True, added=0):
     """Write `last.ckpt`, and return the logits of its model."""
-    from tokenizers import Tokenizer, models
-
-    words = models.WordLevel({f"w{k}": k for k in range(WORDS + added)}, "w0")
-    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=Tokenizer(words), eos_token="w1")
+    words = tokenizers.models.WordLevel({f"w{k}": k for k in range(WORDS + added)}, "w0")
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizers.Tokenizer(words), eos_token="w1")
     model = transformers.LlamaForCausalLM.from_pretrained(os.path.abspath("base"))
     model.resize_token_embeddings(WORDS + added, mean_resizing=False)
     if wraps:
@@ -90,7 +90,47 @@ def test_the_printed_line_loads_an_adapter_with_added_tokens():
 
 
 @pytest.mark.parametrize("merge", [False, True])
-def test_prompt_tuning_is_refused(merge):
-    save(peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=3), merge=merge)
+def test_prompt_tuning_is_refused_at_the_save(merge):
+    with pytest.raises(ValueError, match="describe: PROMPT_TUNING cannot be exported"):
+        save(peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=3), merge=merge)
+
+
+def test_a_stored_description_of_prompt_tuning_is_refused_at_the_export():
+    with mock.patch("lightning_dopt.export.causal_lm.obstacle", return_value=""):
+        save(peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=3))
     with pytest.raises(ValueError, match="PROMPT_TUNING"):
         export.export_checkpoint("last.ckpt", "out")
+
+
+def test_only_the_active_adapter_counts():
+    model = peft.get_peft_model(transformers.LlamaForCausalLM.from_pretrained("base"), lora("plain"))
+    model.add_adapter("reference", lora("plain"))
+    assert export.describe(model)["kind"] == "peft"
+    model.set_adapter("reference")
+    with pytest.raises(ValueError, match=r"active adapters \['reference'\]"):
+        export.describe(model)
+
+
+@pytest.mark.parametrize("parent", ["PreTrainedModel", "LlamaForCausalLM"])
+def test_a_model_with_its_own_configuration_is_exported_as_a_state_dict(parent):
+    config = type("OwnConfig", (transformers.LlamaConfig,), {"model_type": "own"}).from_pretrained("base")
+    config.model_type = "own"
+    kind = type("Own", (getattr(transformers, parent),), {"config_class": type(config)})
+    trained, module = (torch.nn.ModuleDict({"model": kind(config)}) for _ in range(2))
+    trained.model.extra, module.model.extra = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
+    torch.save({"state_dict": trained.state_dict(), export.KEY: export.describe(trained.model)}, "last.ckpt")
+    code = export.export_checkpoint("last.ckpt", "out").partition("load it with ")[2]
+    exec(f"import safetensors.torch; {code}", {"module": module})
+    torch.testing.assert_close(module.state_dict(), trained.state_dict(), rtol=0, atol=0)
+
+
+def test_overwrite_replaces_and_removes_further_chat_templates():
+    model = transformers.LlamaForCausalLM.from_pretrained("base")
+    for templates in ({"default": "a", "tools": "b"}, {"default": "c", "search": "d"}, "e"):
+        words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"w0": 0}, "w0"))
+        about = export.describe(
+            model, transformers.PreTrainedTokenizerFast(tokenizer_object=words, chat_template=templates)
+        )
+        torch.save({"state_dict": model.state_dict(prefix="model."), export.KEY: about}, "last.ckpt")
+        export.export_checkpoint("last.ckpt", "out", overwrite=True)
+        assert transformers.AutoTokenizer.from_pretrained("out").chat_template == templates

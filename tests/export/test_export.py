@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import itertools
 import os
 import shutil
 from pathlib import Path
@@ -228,6 +230,45 @@ def test_nothing_in_the_folder_is_lost_unasked(tmp_path: Path) -> None:
     assert {file.name for file in out.iterdir()} == {"notes.txt", "adapter_config.json"}
     run(checkpoint, out, "--overwrite")
     assert {file.name for file in out.iterdir()} == {"notes.txt", "model.safetensors", "README.md"}
+
+
+@pytest.mark.parametrize("failing", range(4))
+def test_a_failed_overwrite_leaves_the_old_model(failing: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    out = tmp_path / "out"
+    for name, value in (("old", 1.0), ("new", 2.0)):
+        torch.save({"state_dict": {"w": torch.tensor(value), "note": name}}, tmp_path / name)
+    run(tmp_path / "old", out)
+    before = {file.name: file.read_bytes() for file in out.iterdir()}
+    replace, calls = os.replace, itertools.count()
+
+    def fails_once(source: Path, target: Path) -> None:
+        if next(calls) == failing:
+            raise OSError(errno.EIO, "Input/output error")
+        replace(source, target)
+
+    monkeypatch.setattr(os, "replace", fails_once)
+    with pytest.raises(OSError, match=r"^cannot write .*out: .*Input/output error$"):
+        run(tmp_path / "new", out, "--overwrite")
+    assert {file.name: file.read_bytes() for file in out.iterdir()} == before
+
+
+def test_a_full_disk_is_named_with_the_folder(tmp_path: Path) -> None:
+    resource = pytest.importorskip("resource")
+    torch.save({"state_dict": {"w": torch.ones(100_000)}}, tmp_path / "a")
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (200_000, limits[1]))
+    try:
+        with pytest.raises(OSError, match=r"^cannot write .*out: .*File too large"):
+            run(tmp_path / "a", tmp_path / "out")
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
+
+@pytest.mark.skipif(os.name == "nt", reason="Windows has no such names")
+def test_the_name_of_the_folder_is_no_markup_in_the_card(tmp_path: Path) -> None:
+    torch.save({"state_dict": {"w": torch.ones(1)}}, tmp_path / "a")
+    run(tmp_path / "a", tmp_path / "<b>model")
+    assert "# `<b>model`\n" in (tmp_path / "<b>model/README.md").read_text()
 
 
 def test_plain_hyperparameters_need_no_trust(tmp_path: Path) -> None:

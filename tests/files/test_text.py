@@ -110,7 +110,3 @@ def test_a_number_that_yaml_would_read_as_octal_is_refused(tmp_path):
     with pytest.raises(FileError, match="line 2: 010 means 8 in YAML"):
         read_yaml(write(tmp_path / "a.yaml", "a: 007\nb: 010\n"))
     assert read_yaml(write(tmp_path / "a.yaml", "a: 007\nb: '010'\n")) == {"a": 7, "b": "010"}
-
-
-def test_bytes_of_another_encoding_can_be_replaced(tmp_path):
-    assert read_text(write(tmp_path / "a.txt", "café".encode("cp1252")), errors="replace") == "caf\ufffd"

@@ -113,7 +113,7 @@ def test_a_method_that_never_runs_is_no_obstacle():
 # ---------------------------------------------------------------------- weights of the earlier choice
 
 
-def earlier_choice(model, method, without=None, init="random", **size):
+def earlier_choice(model, method, without=None, **size):
     """With layers that grow, and without one that the model's code writes."""
     targets = without and [name for name, _ in model.blocks[0].named_children() if name != without]
     return before_0_6(model, Request(lowrank.method(method), targets=targets, **size))
@@ -124,7 +124,7 @@ def earlier_choice(model, method, without=None, init="random", **size):
 @pytest.mark.parametrize("method", ["crnet", "factored", "sltrain"])
 def test_earlier_weights_bring_their_layers(method, size, without):
     earlier = Net(block=Unequal)
-    convert_as(earlier, earlier_choice(earlier, method, without, init="random", **size))
+    convert_as(earlier, earlier_choice(earlier, method, without, **size))
     model = lowrank.convert(Net(block=Unequal), method, init="random", **size)
     with pytest.warns(UserWarning, match="converted other layers"):
         model.load_state_dict(earlier.state_dict())

@@ -136,6 +136,15 @@ def test_a_copy_overwrites_nothing_unless_forced(empty: Path, capsys: pytest.Cap
     assert Path("diloco.yaml").read_text() == (ROOT / "recipes/vision/diloco.yaml").read_text()
 
 
+@pytest.mark.parametrize("options", [[], ["--force"]])
+def test_a_copy_never_overwrites_data(empty: Path, options: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    Path("chats.jsonl").write_text("mine")
+    main(["recipes", "copy", "llm/finetune", *options])
+    assert "kept your chats.jsonl" in capsys.readouterr().out
+    assert Path("chats.jsonl").read_text() == "mine"
+    assert "path: chats.jsonl" in Path("finetune.yaml").read_text()
+
+
 def test_a_copy_brings_the_sample_data(empty: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (empty / "all" / "a" / "b").mkdir(parents=True)
     for name in ("a/b.yaml", "a/b/chats.jsonl", "a/other.jsonl"):

@@ -29,7 +29,7 @@ def main():
         freeze(file, fine_tunes.files_of_sites)
     freeze(low_rank.FILE_OF_SVD, partial(low_rank.files, methods=low_rank.WITH_SVD, init="svd"))
     for file in low_rank.FILES_OF_DIAGONAL.values():
-        freeze(file, partial(low_rank.files, methods=["diagonal"]))
+        freeze(file, partial(low_rank.files, methods=["diagonal"], init="random"))
     freeze(settled.FILE_OF_0_6, partial(settled.files, names=settled.names()))
     freeze(settled.FILE_OF_0_7, partial(settled.files, names=settled.NEW_IN_0_7))
     freeze(settled.FILE_OF_0_8, partial(settled.files, names=[*settled.names(), *settled.NEW_IN_0_7]))

@@ -28,7 +28,7 @@ from lightning_dopt.cli.training import DoptCLI, refusals_in_one_line
 from lightning_dopt.files.terminal import printable
 from lightning_dopt.lightning import LightningModule, MisconfigurationException
 from lightning_dopt.sites.model import may_be_run
-from lightning_dopt_command import BadInputError
+from lightning_dopt_command import BadInputError, atomic
 
 
 def evaluate(arguments: Sequence[str]) -> None:
@@ -195,7 +195,10 @@ class _Evaluation(DoptCLI):
         if file is not None and self.trainer.is_global_zero:
             metrics = {name.removeprefix("test/"): value for result in results for name, value in result.items()}
             report = getattr(self.model, "test_report", None) or metrics
-            file.write_text(json.dumps(report, indent=2) + "\n", encoding="utf-8")
+            try:
+                atomic.write(file.resolve(), f"{json.dumps(report, indent=2)}\n".encode())
+            except OSError as error:
+                raise BadInputError(f"cannot write {file}: {error.strerror}") from error
 
     def predict(self, **kwargs: Any) -> None:
         """Predict. The recipes write a file."""

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 from torchmetrics import MeanMetric
-from torchmetrics.classification import MulticlassAccuracy, MulticlassF1Score
+from torchmetrics.classification import MulticlassAccuracy
 
 from lightning_dopt import export
 from lightning_dopt.callbacks import LowRank
@@ -21,6 +21,7 @@ from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.tools import check_float, check_int
 
+from ..._common.class_scores import MeanF1
 from ..._common.classifier import Classifier
 from ..._common.data_sharing import on_every_rank
 from ..._common.errors import InputError
@@ -160,7 +161,7 @@ class TextClassifier(Classifier):
         self.label_names, self._about = list(classes), None
         self.loss = MeanMetric()
         self.accuracy = MulticlassAccuracy(len(classes), average="micro", ignore_index=IGNORED)
-        self.f1 = MulticlassF1Score(len(classes), average="macro", ignore_index=IGNORED)
+        self.f1 = MeanF1(len(classes))
         self.train(self.training)
 
     def forward(self, inputs: dict[str, Tensor]) -> Tensor:
