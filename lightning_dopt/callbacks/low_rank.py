@@ -38,8 +38,6 @@ from lightning_dopt.strategies.lockstep import check_lockstep
 from lightning_dopt.strategies.replica import ReplicaStrategy
 
 _MARK = "_low_rank"
-_DEFAULT_METHOD = "CRNET".lower()
-"""Not the object of a literal, so that its identity tells whether a method was given."""
 
 
 class LowRank(Callback):
@@ -87,7 +85,7 @@ class LowRank(Callback):
     def __init__(
         self,
         rank: Rank = None,
-        method: Method | str = _DEFAULT_METHOD,
+        method: Method | str = "crnet",
         blocks: str = "model.layers",
         targets: list[str] | None = None,
         budget: int | float | None = None,
@@ -113,7 +111,6 @@ class LowRank(Callback):
             raise RefusalError(
                 f"LowRank(merge=True): a layer of {type(self.method).__name__} is no matrix; use method='diagonal'"
             )
-        self._has_default_method = method is _DEFAULT_METHOD
         self._undecided: dict[str, str] = {}
         self._first_step = 0
         self._without_optimizer: dict[str, torch.Tensor] = {}
@@ -243,8 +240,6 @@ class LowRank(Callback):
         setattr(module, _MARK, self._options())
 
         line = report.summary(module, weights, conversions(module), self.method, self.init, len(start.recovered))
-        if self._has_default_method and stage == "fit" and path is None:
-            line += "; method='diagonal' learned better than this default in our runs"
         for each in (line, *lines):
             rank_zero_info(each)
 

@@ -1,8 +1,5 @@
 r"""Read files as people save them. Each error is one line with the file, the place and the cause.
 
-A file's other numbers decide whether ``1,200`` is 1200 or 1.2. If they leave it open, it is 1.2 in a table with semicolons, and
-is refused elsewhere.
-
 Configurations
 --------------
 
@@ -29,6 +26,7 @@ Logs
 | a log that cannot be read | a warning; the page has the other runs |
 | a broken ``hparams.yaml`` or ``config.yaml`` | a warning; the run has no description |
 | a last row that is cut off, a row without a step, text among numbers | left out, with a warning |
+| ``1,200`` | 1.2 if another number has a decimal comma, 1200 if one has a decimal point, and otherwise refused |
 | a resumed run | one run; repeated steps count from the later start |
 | runs with different losses | those with the most common loss are ranked, a validation loss if two runs share one; the others are marked |
 
@@ -71,17 +69,15 @@ Readers for custom data
 ```python
 from pathlib import Path
 
-from lightning_dopt.files import NumberStyle, read_table
+from lightning_dopt.files import read_table
 
-Path("sites.csv").write_text("Export of Monday\nSite;Share\nRome;0,25\nOslo;0,75\n", encoding="utf-16")
-table = read_table("sites.csv", is_header=lambda names: "Share" in names)
-shares = [cells[1] for line, cells in table.rows]
-assert list(map(NumberStyle.of(shares, table.delimiter).read, shares)) == [0.25, 0.75]
+Path("sites.csv").write_text("Export of Monday\nSite;Samples\nRome;25\nOslo;75\n", encoding="utf-16")
+table = read_table("sites.csv", is_header=lambda names: "Samples" in names)
+assert [int(cells[1]) for line, cells in table.rows] == [25, 75]
 ```
 """  # noqa: E501  rows of tables cannot be broken
 
 from lightning_dopt.files.folders import is_hidden, walk
-from lightning_dopt.files.numbers import NumberStyle
 from lightning_dopt.files.tables import Table, read_table
 from lightning_dopt.files.text import (
     COMPRESSED,
@@ -101,7 +97,6 @@ __all__ = [
     "CutOffError",
     "EncodingError",
     "FileError",
-    "NumberStyle",
     "Table",
     "check_yaml",
     "first_line",

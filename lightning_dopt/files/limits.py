@@ -4,19 +4,6 @@ from __future__ import annotations
 
 from lightning_dopt.errors import RefusalError
 
-__all__ = [
-    "ALIASED_VALUES",
-    "CONFIG_BYTES",
-    "CONFIG_DEPTH",
-    "FORECAST_EVENTS",
-    "GRAPH_RANKS",
-    "PARAMETERS",
-    "RANKS",
-    "SPECTRUM_RANKS",
-    "STEPS",
-    "check_run",
-]
-
 CONFIG_BYTES = 10_000_000
 """Size of a YAML file, after decompression."""
 

@@ -39,7 +39,7 @@ def pickle_8(attributes: State) -> State:
     """A pickled callback lacks the options that were added since."""
     options = {"init": None, "factor_lr": 1.0, "calibration_batches": 16, "merge": None, "convert_copies": None}
     of_a_fit: State = {"_writes": None, "_successors": None, "_first_step": 0, "_without_optimizer": {}, "_refusal": ""}
-    return options | {"_has_default_method": False, "_undecided": {}} | attributes | of_a_fit
+    return options | attributes | of_a_fit | {"_undecided": {}}
 
 
 def factors_8(kept: State) -> State:

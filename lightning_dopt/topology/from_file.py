@@ -14,9 +14,7 @@ from lightning_dopt.files import FileError, first_line, read_bytes, read_text, s
 from lightning_dopt.topology.custom import FromAdjacency, FromMatrix
 from lightning_dopt.topology.weights import SameLimit, UndirectedGraph, WeightRule
 
-_SUFFIXES = (".txt", ".csv", ".npy", ".json", ".tsv", ".dat")
 _CONVERT = "write it with numpy.savetxt, without labels; networkx.to_numpy_array(graph) gives that of a graph"
-_EXACT = 1e-6
 
 
 class FromFile(SameLimit):
@@ -27,8 +25,8 @@ class FromFile(SameLimit):
     The file is read once, when the topology is created; each process that creates it needs the same file.
 
     Args:
-        path: ``.txt``, ``.tsv``, ``.dat`` or ``.csv`` (numbers alone, as ``numpy.savetxt`` writes them), ``.npy`` (a
-            two-dimensional numpy array) or ``.json`` (a list of rows); also compressed.
+        path: ``.npy`` (a two-dimensional numpy array), ``.json`` (a list of rows), ``.csv``, or any other text with spaces
+            between the numbers, as ``numpy.savetxt`` writes it; also compressed.
         weights: the weight rule of an adjacency matrix, see :class:`~lightning_dopt.topology.UndirectedGraph`; must be
             ``None`` for a mixing matrix. ``None`` means ``"metropolis"``.
 
@@ -40,11 +38,12 @@ class FromFile(SameLimit):
     def __init__(self, path: str, weights: WeightRule | None = None) -> None:
         self.path = str(path)
         self.weights = weights
-        owner = f"FromFile(path={self.path!r})"
         try:
             self.topology = _made(_read(self.path), weights)
         except ValueError as error:
-            raise FileError(f"{owner}: {str(error).removeprefix(self.path).lstrip(',: ')}") from None
+            raise FileError(
+                f"FromFile(path={self.path!r}): {str(error).removeprefix(self.path).lstrip(',: ')}"
+            ) from None
         self.directed = self.topology.directed
 
     @property
@@ -66,37 +65,15 @@ class FromFile(SameLimit):
 
 
 def _made(rows: list[list[float]], weights: WeightRule | None) -> UndirectedGraph | FromMatrix:
-    ranks = range(len(rows))
     if all(value in (0, 1) for row in rows for value in row) and rows != [[1]]:
-        for i in ranks:
-            for j in ranks:
-                if rows[i][j] != rows[j][i]:
-                    raise RefusalError(
-                        f"an adjacency matrix must be symmetric, but entries ({i}, {j}) and ({j}, {i}) differ; "
-                        "use Directed for one-way links"
-                    )
-        return FromAdjacency(
-            [[j for j in ranks if row[j] and j != i] for i, row in enumerate(rows)], weights or "metropolis"
-        )
+        links = [[j for j, value in enumerate(row) if value and j != i] for i, row in enumerate(rows)]
+        return FromAdjacency(links, weights or "metropolis")
     if weights is not None:
         raise RefusalError(f"weights={weights!r} is only for adjacency matrices, but the file contains a mixing matrix")
-    _check_sums(rows)
     return FromMatrix(rows)
 
 
-def _check_sums(rows: list[list[float]]) -> None:
-    """Raise ``ValueError`` for a matrix that has to be transposed: columns sum to one, but rows do not."""
-    bad = next(((i, sum(row)) for i, row in enumerate(rows) if abs(sum(row) - 1) > _EXACT), None)
-    if bad and all(abs(sum(column) - 1) <= _EXACT for column in zip(*rows, strict=True)):
-        raise RefusalError(
-            f"row {bad[0]} sums to {bad[1]:g} but every column to 1; rows must sum to 1, with the weights of the messages "
-            "that a rank receives; transpose the matrix"
-        )
-
-
 def _read(path: str) -> list[list[float]]:
-    if suffix(path) not in _SUFFIXES:
-        raise RefusalError(f"the file name must end in {', '.join(_SUFFIXES)}, and it must hold a matrix; {_CONVERT}")
     if not Path(path).expanduser().is_file():
         raise RefusalError(f"no such file; relative paths start at {Path.cwd()}")
     try:

@@ -46,7 +46,7 @@ REFUSED = {
     },
     "own steps": {"would clip the steps": "clipping_by_value"},
     "compressed steps": {"would move the masked elements": "masked_rows late_mask"},
-    "pooled": {"would move the masked elements": "masked_rows"},
+    "pooled": {"would move the masked elements": "masked_rows late_mask"},
     "fast_gossip": {"would move the masked elements": "masked_rows"},
     "dion": {"would move the masked elements": "masked_rows late_mask"},
     "elastic": {"a hook has written": "weights_in_fit_start weights_in_train_start weights_on_one_rank"},

@@ -11,7 +11,6 @@ import torch
 from lightning_dopt.files import (
     CutOffError,
     FileError,
-    NumberStyle,
     lines,
     read_table,
     read_text,
@@ -65,27 +64,6 @@ def test_an_error_names_file_place_and_cause(content, kind, said, tmp_path):
     for read in (read_text, lambda file: list(lines(file))):
         with pytest.raises(kind, match=f"^{re.escape(f'{file}{said}')}.*\\Z"):
             read(file)
-
-
-@pytest.mark.parametrize(
-    ("cells", "delimiter", "numbers"),
-    [
-        (["1.200", "3"], ",", [1.2, 3]),
-        (["1,200", "2.5"], ",", [1200, 2.5]),
-        (["1,200", "2,5", "1.200"], "\t", [1.2, 2.5, 1200]),
-        (["1,200"], ";", [1.2]),
-        (["1.200", "1.200.000"], ";", [1200, 1200000]),
-        (["1.234,5", "1,5E-03", "\u22122,5"], ";", [1234.5, 0.0015, -2.5]),
-        (["1\u00a0200", "1'200.5", "25%", "1/4", "x", "1.2.3", ""], ",", [1200, 1200.5, 0.25, 0.25, None, None, None]),
-    ],
-)
-def test_numbers_are_read_in_the_style_of_their_file(cells, delimiter, numbers):
-    assert list(map(NumberStyle.of(cells, delimiter).read, cells)) == numbers
-
-
-def test_a_number_with_two_meanings_is_refused():
-    with pytest.raises(ValueError, match=r"'1,200' may be 1200 or 1\.2"):
-        NumberStyle.of(["1,200", "7"], "\t").read("1,200")
 
 
 def test_a_folder_without_hidden_files_and_circles(tmp_path):

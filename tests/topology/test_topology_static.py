@@ -240,14 +240,8 @@ def test_files(tmp_path: Path, suffix: str) -> None:
         ("a.json", "[1, 2]", r"must hold a square matrix, but has the shape \(1, 2\); .*"),
         ("a.npy", "not numpy", r"is no matrix of numbers .*"),
         ("a.csv", "0,1,0\n1,0,0\n0,0,0", r".*is not connected; add links"),
-        ("a.csv", "0,1,0\n0,0,1\n1,0,0", r"an adjacency matrix must be symmetric, .* use Directed for one-way links"),
+        ("a.csv", "0,1,0\n0,0,1\n1,0,0", r"FromAdjacency: rank 0 lists rank 1 but 1 does not list 0; list both ways"),
         ("a.csv", "0.5,0.4\n0.5,0.5", r"FromMatrix: row 0 sums to 0.9; every row must sum to 1"),
-        ("a.csv", "0.5,0.25\n0.5,0.75", r"row 0 sums to 0.75 but every column to 1; .*; transpose the matrix"),
-        (
-            "a.xls",
-            "0 1\n1 0",
-            r"the file name must end in .txt, .csv, .npy, .json, .tsv, .dat, and it must hold a matrix; .*",
-        ),
     ],
 )
 def test_refused_files(tmp_path: Path, name: str, text: str, message: str) -> None:

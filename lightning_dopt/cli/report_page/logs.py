@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import warnings
 from collections.abc import Iterable
 from functools import reduce
@@ -11,7 +12,6 @@ from lightning_dopt.cli.report_page.run import Series
 from lightning_dopt.files import (
     CutOffError,
     FileError,
-    NumberStyle,
     Table,
     first_line,
     read_table,
@@ -30,6 +30,9 @@ WALL_TIME = "time/wall_s"
 _COUNTERS = (TIME, "comm/bytes", "comm/total_bytes", "comm/latencies", "comm/stall_s")
 _OURS = ("comm/", "time/", "consensus/")
 _MISSING = ("", "-", "na", "n/a", "#n/a", "null", "none", "<na>")
+_GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([.,])\d{3}(\1\d{3})*")
+"""Digits in groups of three, which may also be a number with three decimals."""
+_FRACTION = re.compile(r"[-+]?\d*([.,])\d+([eE][-+]?\d+)?")
 _Rows = list[tuple[int, list[str]]]
 
 
@@ -99,7 +102,7 @@ def continued(earlier: Metrics, later: Metrics) -> Metrics:
 
 def _from_table(file: Path) -> Metrics:
     table, rows = _read(file)
-    style = NumberStyle.of((cell for _, cells in rows for cell in cells if cell), table.delimiter)
+    decimal = _decimal_mark(cell for _, cells in rows for cell in cells)
     names = _names(file, table.line, table.header)
     points: dict[str, list[tuple[int, float]]] = {}
     texts: dict[str, str] = {}
@@ -109,7 +112,7 @@ def _from_table(file: Path) -> Metrics:
             names = _names(file, line, cells)
             continue
         try:
-            row = {name: style.read(cell) for name, cell in zip(names, cells, strict=False) if cell and name}
+            row = {name: _number(cell, decimal) for name, cell in zip(names, cells, strict=False) if cell and name}
         except ValueError as error:
             raise FileError(f"{file}, line {line}: {error}") from None
         step = row.get("step")
@@ -129,6 +132,25 @@ def _from_table(file: Path) -> Metrics:
     for note in notes + [f"{file}, {first}; {len(left_out)} row(s) left out" for first in left_out[:1]]:
         warnings.warn(note, stacklevel=2)
     return {name: _series(found) for name, found in points.items()}
+
+
+def _decimal_mark(cells: Iterable[str]) -> str:
+    """Return the mark of the first number that has only one meaning; it is empty if there is none."""
+    numbers = (_FRACTION.fullmatch(cell) for cell in map(str.strip, cells) if not _GROUPED.fullmatch(cell))
+    return next((number[1] for number in numbers if number), "")
+
+
+def _number(cell: str, decimal: str) -> float | None:
+    text = cell.strip()
+    grouped = _GROUPED.fullmatch(text)
+    if grouped and grouped[1] == "," and not decimal:
+        raise ValueError(f"the comma in {text!r} may be decimal, or group digits; write the number without it")
+    if grouped and decimal and grouped[1] != decimal:
+        text = text.replace(grouped[1], "")
+    try:
+        return float(text.replace(decimal or ".", "."))
+    except ValueError:
+        return None
 
 
 def _read(file: Path) -> tuple[Table, _Rows]:

@@ -30,7 +30,7 @@ AGAIN = {
     "german": LOG.replace(",", ";").replace(".", ",").replace("000", ".000"),
     "grouped": LOG.replace("1000", '"1,000"').replace("2000", '"2,000"'),
     "float steps": LOG.replace("9,", "9.0,"),
-    "title": "Läufe,,,,\n,,,,\n".encode("cp1252") + LOG.replace("\n", "\n,,,,\n").encode(),
+    "title": "Läufe,,,,\n,,,,\n" + LOG.replace("\n", "\n,,,,\n"),
     "capitals": HEAD.upper().replace(",", " , ") + LOG.removeprefix(HEAD),
     "pandas": "," + HEAD + "0,1000,0,9,2.5,NA\n1,2000,0,19,2.0,2.1\n",
     "sorted, with notes": HEAD[:-1] + ",note\n2000,0,19,2.0,2.1,good\n1000,0,9,2.5\n",
@@ -84,8 +84,9 @@ def test_a_damaged_row_costs_a_warning(content, said, tmp_path):
         ("bad/metrics.csv", b"\x89PNG\0\1\2"),
         ("bad/metrics.csv", "step,loss,loss\n1,2,3\n"),
         ("bad/metrics.csv", "step\tloss\n1\t1,200\n"),
+        ("bad/metrics.csv", f"Läufe\n{LOG}".encode("cp1252")),
     ],
-    ids=range(8),
+    ids=range(9),
 )
 def test_a_bad_file_costs_a_warning(name, content, tmp_path):
     write(tmp_path / "good/metrics.csv", LOG)
