@@ -74,9 +74,10 @@ def obstacle(model: Any) -> str:
     configs = getattr(model, "peft_config", None)
     if not configs:
         return ""
-    active = model.active_adapters() if callable(model.active_adapters) else model.active_adapters
-    if list(active) != [ADAPTER]:
-        return f"the active adapters {list(active)}, unlike {[ADAPTER]},"
+    layers = (layer for layer in model.modules() if hasattr(layer, "adapter_layer_names"))
+    active = {name for layer in layers for name in layer.active_adapters} or set(configs)
+    if active != {ADAPTER}:
+        return f"the active adapters {sorted(active)}, unlike {[ADAPTER]},"
     return str(configs[ADAPTER].peft_type.value) if configs[ADAPTER].is_prompt_learning else ""
 
 

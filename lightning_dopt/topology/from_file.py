@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import warnings
-from pathlib import Path
 
 import numpy as np
 
@@ -74,8 +72,6 @@ def _made(rows: list[list[float]], weights: WeightRule | None) -> UndirectedGrap
 
 
 def _read(path: str) -> list[list[float]]:
-    if not Path(path).expanduser().is_file():
-        raise RefusalError(f"no such file; relative paths start at {Path.cwd()}")
     try:
         matrix = _array(path)
     except FileError:
@@ -94,6 +90,4 @@ def _array(path: str) -> np.ndarray:
         return np.atleast_2d(np.load(io.BytesIO(read_bytes(path)), allow_pickle=False)).astype(float)
     if suffix(path) == ".json":
         return np.array(json.loads(read_text(path)), float, ndmin=2)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of an empty file, which is refused
-        return np.loadtxt(read_text(path).splitlines(), delimiter="," if suffix(path) == ".csv" else None, ndmin=2)
+    return np.loadtxt(read_text(path).splitlines(), delimiter="," if suffix(path) == ".csv" else None, ndmin=2)

@@ -241,6 +241,13 @@ def test_the_command_writes_the_results_of_the_call(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_name_is_no_formula_in_the_tables(tmp_path: Path) -> None:
+    cli.run([*TASK.split(), "--method", "ddp", "label=@SUM(A1)", "--lr", "0.05", "--seeds", "1", "-o", str(tmp_path)])
+    for name in ("table.csv", "curves.csv"):
+        assert {row["method"] for row in csv.DictReader((tmp_path / name).read_text().splitlines())} == {"'@SUM(A1)"}
+
+
+@pytest.mark.slow
 def test_the_command_tunes_options_and_weighs_clients(tmp_path: Path) -> None:
     words = "--method fedavg fraction=0.5,1.0 label=it -n 4 --partition dirichlet --local_epochs 2 --rounds 2 --seeds 1"
     cli.run([*TASK.split(), *words.split(), "-o", str(tmp_path)])

@@ -258,7 +258,7 @@ def test_refused_weights_of_a_matrix_and_missing_files(tmp_path: Path) -> None:
         ValueError, match=r"weights='lazy' is only for adjacency matrices, but the file contains a mixing matrix$"
     ):
         FromFile(str(path), "lazy")
-    with pytest.raises(ValueError, match=r"^FromFile\(path='none.csv'\): no such file; relative paths start at .*"):
+    with pytest.raises(ValueError, match=r"^FromFile\(path='none.csv'\): cannot be read: No such file.*"):
         FromFile("none.csv")
 
 
