@@ -26,7 +26,7 @@ _LONG = 16
 """Lists of plain values are checked here from this length on: jsonargparse copies the whole list for each element."""
 _NEVER_NAMED_NONE = ("trainer.", "ckpt_path")
 """Options whose texts are paths and names of classes; for others, such as a reduction, ``none`` may be a value."""
-_check_type = ActionTypeHint._check_type
+_check_type: Any = ActionTypeHint._check_type
 
 
 class Tolerant(ArgumentParser):

@@ -141,7 +141,10 @@ def _decimal_mark(cells: Iterable[str]) -> str:
 
 
 def _number(cell: str, decimal: str) -> float | None:
-    text = cell.strip()
+    text = re.sub(r"(?<=\d)[\s'\u2019](?=\d{3})", "", cell.strip())
+    if "," in text and "." in text:
+        group, decimal = sorted(",.", key=text.rindex)
+        text = text.replace(group, "")
     grouped = _GROUPED.fullmatch(text)
     if grouped and grouped[1] == "," and not decimal:
         raise ValueError(f"the comma in {text!r} may be decimal, or group digits; write the number without it")

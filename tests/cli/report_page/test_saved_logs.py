@@ -29,6 +29,7 @@ AGAIN = {
     "unicode text": SAVED["utf-16"](LOG.replace(",", "\t")),
     "german": LOG.replace(",", ";").replace(".", ",").replace("000", ".000"),
     "grouped": LOG.replace("1000", '"1,000"').replace("2000", '"2,000"'),
+    "spaces and decimals": LOG.replace("1000", "1\u00a0000").replace("2000", '"2,000.0"'),
     "float steps": LOG.replace("9,", "9.0,"),
     "title": "Läufe,,,,\n,,,,\n" + LOG.replace("\n", "\n,,,,\n"),
     "capitals": HEAD.upper().replace(",", " , ") + LOG.removeprefix(HEAD),
