@@ -267,23 +267,18 @@ def _rounded_rounds(
     """
     second = []
     if groups:
-        starts = [group.q for group in groups]
-        for group, q in zip(groups, orthonormal_each(starts), strict=True):
+        for group, q in zip(groups, orthonormal_each([group.q for group in groups]), strict=True):
             group.q = q
         first = [group.times(group.q, rough=True).mT for group in groups]
         own = join_stacks(first)
         mean = (yield own) / size
         spans = [each.mT for each in split_stacks(mean, first)]
         shifts = split_stacks(mean - own, first)
-        for group, start, shift, span, basis in zip(
-            groups, starts, shifts, spans, orthonormal_each(spans), strict=True
-        ):
+        for group, shift, span, basis in zip(groups, shifts, spans, orthonormal_each(spans), strict=True):
             # Each rank takes the mean as its own part along Q, which keeps the sum of the residuals.
             # Otherwise they drift apart there, and the rounding errors grow with them.
-            # Columns without gradients must get no part, since rounding would keep the parts from canceling.
-            if group.is_warm:
-                group.p = shift.mT
-                group.add_products(room.owns, _within_rows(group.q, start), 1.0, clear=False)
+            group.p = shift.mT
+            group.add_products(room.owns, group.q, 1.0, clear=False)
             second.append(group.transposed_times(basis, rough=True).mT)
             group.p = _within_rows(basis, span)
 
@@ -336,8 +331,6 @@ class _Group:
     matrices: list[Tensor]
     p: Tensor
     q: Tensor
-    is_warm: bool
-    """Whether all of the first ``q`` comes from the last sum, and nothing from the seed."""
 
     def __init__(self, members: list[int], shape: tuple[int, int], unit: bool, transposed: bool) -> None:
         self.members, self.shape, self.unit, self.transposed = members, shape, unit, transposed
@@ -414,9 +407,7 @@ def _groups(
     for (a, b, r, unit, transposed), those in members.items():
         group = _Group(those, (a, b), unit, transposed) if held is None else _HeldGroup(those, (a, b), held)
         group.matrices = group.of(xs)
-        stored = [states[i].get("q") for i in those]
-        group.is_warm = all(q is not None and q.shape[1] >= r for q in stored)
-        group.q = _starts(stored, a if transposed else b, r, xs[those[0]], generator)
+        group.q = _starts([states[i].get("q") for i in those], a if transposed else b, r, xs[those[0]], generator)
         groups.append(group)
     return groups
 

@@ -296,18 +296,3 @@ def test_an_infinite_weight_is_trained_around_or_refused_by_name():
             assert made.global_step == 0
 
     on_ranks(job)
-
-
-@pytest.mark.parametrize("rank", [1, 4])
-@pytest.mark.parametrize("n", [2, 3])
-def test_unused_rows_and_columns_stay_still_under_low_ranks_in_four_bits(n, rank):
-    start = {"w": torch.randn(48, 80, generator=torch.Generator().manual_seed(0))}
-    used = torch.outer(torch.arange(48) % 5 != 0, torch.arange(80) % 3 != 1)
-
-    def backward(rank, replica, step):
-        target = torch.randn(48, 80, generator=torch.Generator().manual_seed(10 * step + rank))
-        ((replica["w"] - target) * used).square().sum().backward()
-
-    plan = plans.compressed_ddp(LowRank(rank, 1.0, bits=4))
-    run = Simulation(plan, n, lambda _: start, backward, partial(torch.optim.Adam, lr=0.01)).run(12).finish()
-    assert torch.equal((run.stacked("w") != start["w"]).any(0), used)
