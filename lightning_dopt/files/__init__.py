@@ -1,8 +1,5 @@
 r"""Read files as people save them. Each error is one line with the file, the place and the cause.
 
-A file's other numbers decide whether ``1,200`` is 1200 or 1.2. If they leave it open, it is 1.2 in a table with semicolons and
-in a topology. It is 1200 in the weights of ranks, and is refused in a log.
-
 Configurations
 --------------
 
@@ -13,31 +10,11 @@ Configurations
 | ``None`` | null, for an option that takes it |
 | ``none`` | the same, but text for options of the model and the data that take text, such as ``reduction: none`` |
 | ``codec: none``, ``codec: None`` | no compression; ``codec: null`` is the method's default |
-| ``010`` | 8, as YAML has it, with a warning |
+| ``010`` | refused, since YAML would read 8 |
 | a checkpoint after ``-c`` | refused; use ``--ckpt_path`` |
 
-Values on the command line, and files that a configuration names, are read in the same way.
-
-Topologies
-----------
-
-```sh
-dopt topology graph.csv --lambda samples.csv
-```
-
-The command and ``FromFile(path)`` take text (``.txt``, ``.csv``, ``.tsv``, ``.dat``, ``.edges``, ``.edgelist``), ``.npy`` and
-``.json``. In text, ``#`` begins a comment.
-
-| layout | meaning |
-|---|---|
-| a symmetric matrix of zeros and ones | an adjacency matrix; its diagonal is ignored |
-| another square matrix | a mixing matrix; ``0.333`` is read as ``1/3``, with a warning, if rows then sum to one |
-| a matrix with labels, as from pandas or R | numbers as labels are the ranks; with names, the ranks follow the rows |
-| two ranks in each row, or networkx's node-link JSON | edges, each both ways. Ranks count from 0, or from 1 if there is no 0. A third column must have equal weights |
-
-Give a list of edges a header of words, such as ``source,target``, or none: ``0,1`` is an edge.
-
-``--lambda`` takes counts, or fractions that sum to one: in a row, in a column, or in a column next to the ranks or their names.
+Values on the command line, and files that a configuration names, are read in the same way. A text or a path stays as it was
+typed, apart from ``null`` and ``None``. ``[a, b]`` is a list if the option takes one and no such path exists.
 
 Logs
 ----
@@ -49,6 +26,7 @@ Logs
 | a log that cannot be read | a warning; the page has the other runs |
 | a broken ``hparams.yaml`` or ``config.yaml`` | a warning; the run has no description |
 | a last row that is cut off, a row without a step, text among numbers | left out, with a warning |
+| ``1,200`` | 1.2 if another number has a decimal comma, 1200 if one has a decimal point, and otherwise refused |
 | a resumed run | one run; repeated steps count from the later start |
 | runs with different losses | those with the most common loss are ranked, a validation loss if two runs share one; the others are marked |
 
@@ -91,18 +69,15 @@ Readers for custom data
 ```python
 from pathlib import Path
 
-from lightning_dopt.files import NumberStyle, read_table
+from lightning_dopt.files import read_table
 
-Path("sites.csv").write_text("Export of Monday\nSite;Share\nRome;0,25\nOslo;0,75\n", encoding="utf-16")
-table = read_table("sites.csv", is_header=lambda names: "Share" in names)
-shares = [cells[1] for line, cells in table.rows]
-assert list(map(NumberStyle.of(shares, table.delimiter).read, shares)) == [0.25, 0.75]
+Path("sites.csv").write_text("Export of Monday\nSite;Samples\nRome;25\nOslo;75\n", encoding="utf-16")
+table = read_table("sites.csv", is_header=lambda names: "Samples" in names)
+assert [int(cells[1]) for line, cells in table.rows] == [25, 75]
 ```
 """  # noqa: E501  rows of tables cannot be broken
 
 from lightning_dopt.files.folders import is_hidden, walk
-from lightning_dopt.files.grids import Grid, read_grid
-from lightning_dopt.files.numbers import NumberStyle
 from lightning_dopt.files.tables import Table, read_table
 from lightning_dopt.files.text import (
     COMPRESSED,
@@ -122,15 +97,12 @@ __all__ = [
     "CutOffError",
     "EncodingError",
     "FileError",
-    "Grid",
-    "NumberStyle",
     "Table",
     "check_yaml",
     "first_line",
     "is_hidden",
     "lines",
     "read_bytes",
-    "read_grid",
     "read_table",
     "read_text",
     "read_yaml",

@@ -8,7 +8,16 @@ import re
 import pytest
 import torch
 
-from lightning_dopt.files import CutOffError, FileError, NumberStyle, lines, read_text, read_yaml, suffix, walk
+from lightning_dopt.files import (
+    CutOffError,
+    FileError,
+    lines,
+    read_table,
+    read_text,
+    read_yaml,
+    suffix,
+    walk,
+)
 from tests.support.saved import SAVED, write
 
 TEXT = "size: Größe\n\nlast: 1\n"
@@ -57,30 +66,25 @@ def test_an_error_names_file_place_and_cause(content, kind, said, tmp_path):
             read(file)
 
 
-@pytest.mark.parametrize(
-    ("cells", "delimiter", "numbers"),
-    [
-        (["1.200", "3"], ",", [1.2, 3]),
-        (["1,200", "2.5"], ",", [1200, 2.5]),
-        (["1,200", "2,5", "1.200"], "\t", [1.2, 2.5, 1200]),
-        (["1,200"], ";", [1.2]),
-        (["1.200", "1.200.000"], ";", [1200, 1200000]),
-        (["1.234,5", "1,5E-03", "\u22122,5"], ";", [1234.5, 0.0015, -2.5]),
-        (["1\u00a0200", "1'200.5", "25%", "1/4", "x", "1.2.3", ""], ",", [1200, 1200.5, 0.25, 0.25, None, None, None]),
-    ],
-)
-def test_numbers_are_read_in_the_style_of_their_file(cells, delimiter, numbers):
-    assert list(map(NumberStyle.of(cells, delimiter).read, cells)) == numbers
-
-
-def test_a_number_with_two_meanings_is_refused():
-    with pytest.raises(ValueError, match=r"'1,200' may be 1200 or 1\.2"):
-        NumberStyle.of(["1,200", "7"], "\t").read("1,200")
-
-
 def test_a_folder_without_hidden_files_and_circles(tmp_path):
     root = tmp_path / ".hidden itself"
     for name in ("b/A.TXT.gz", "a.txt", ".DS_Store", "._a.txt", "a.txt~", "__MACOSX/a.txt", "b/Thumbs.db", "~$a.txt"):
         write(root / name, "")
     (root / "b" / "up").symlink_to(root)
     assert [(file.name, suffix(file)) for file in walk(root)] == [("a.txt", ".txt"), ("A.TXT.gz", ".txt")]
+
+
+JOINED = 'text,label\n"a,0\nb,1\nc,0\nd",1\n'
+
+
+def test_quotes_that_may_join_rows_are_refused_unless_the_file_shows_its_quoting(tmp_path):
+    with pytest.raises(FileError, match="line 2: quotes join 4 lines"):
+        list(read_table(write(tmp_path / "a.csv", JOINED), bool).rows)
+    table = read_table(write(tmp_path / "a.csv", JOINED + '"yes, sir",0\n'), bool)
+    assert [cells for _, cells in table.rows] == [["a,0\nb,1\nc,0\nd", "1"], ["yes, sir", "0"]]
+
+
+def test_a_number_that_yaml_would_read_as_octal_is_refused(tmp_path):
+    with pytest.raises(FileError, match="line 2: 010 means 8 in YAML"):
+        read_yaml(write(tmp_path / "a.yaml", "a: 007\nb: 010\n"))
+    assert read_yaml(write(tmp_path / "a.yaml", "a: 007\nb: '010'\n")) == {"a": 7, "b": "010"}

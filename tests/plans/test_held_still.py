@@ -126,15 +126,15 @@ def test_a_hook_that_is_registered_after_the_engine_is_seen():
 
 
 @pytest.mark.slow
-def test_masks_that_begin_later_are_warned_of():
+def test_masks_that_begin_later_are_refused():
     run = simulation(plans.demo()).run(3)
     masking(run.replicas[0]["b"])
-    with pytest.warns(UserWarning, match="^step 4: the gradient of 'b' is masked"):
+    with pytest.raises(ValueError, match=r"^step 4: the gradient of 'b' is masked"):
         run.run(1)
     begun = []
     run = simulation(plans.efficient_adam(), afterwards=lambda p: begun and mask(p)).run(3)
     begun.append(True)
-    with pytest.warns(UserWarning, match="^step 64: the gradient of 'b' is masked"):
+    with pytest.raises(ValueError, match=r"^step 64: the gradient of 'b' is masked"):
         run.run(61)
 
 
