@@ -47,7 +47,7 @@ look before you train
   dopt describe METHOD [--OPTION VALUE ...]    options, communication, bytes and memory of a method
   dopt simulate METHOD -n N --mbit 20 --ms 25  bytes and time, compared to an all-reduce in every step
   dopt topology NAME -n N [--plot FILE.svg]    degree, spectral gap, rounds to the exact mean
-  dopt topology FILE                           the same for your own matrix or list of edges
+  dopt topology FILE                           the same for a file with your own matrix
   dopt topology NAME -n N --lambda WEIGHTS     weighted losses or weighted mixing on that graph?
   dopt audit METHOD [--OPTION VALUE ...]       what can a neighbor reconstruct from its messages?
 

@@ -162,7 +162,7 @@ CALLBACKS: dict[str, Row] = {
     "LeakageAudit": Row("gossip", {}, lambda _: [callbacks.LeakageAudit(3, iterations=2)], _plain, restarts=True),
     "LocalLearning": Row("local_sgd", _ROUNDS, lambda _: [callbacks.LocalLearning(cuts=2)]),
     "Lojasiewicz": Row("gossip", {}, lambda _: [callbacks.Lojasiewicz(2)], _plain),
-    "LowRank": Row("compressed_ddp", {}, lambda _: [callbacks.LowRank(rank=2)]),
+    "LowRank": Row("compressed_ddp", {}, lambda _: [callbacks.LowRank(rank=2, init="random")]),
     "Mergeability": Row("local_sgd", _ROUNDS, lambda _: [callbacks.Mergeability()]),
     "Progress": Row("diloco", _ROUNDS, lambda _: [callbacks.Progress()]),
     "RunStatus": Row("diloco", _ROUNDS, lambda _: [callbacks.RunStatus()]),

@@ -249,7 +249,7 @@ class AttachedTrainer:
         model = self.run.weights.model
         adapters = list(getattr(model, "peft_config", ()))
         is_known = isinstance(model, self._trainer_module.PreTrainedModel) or adapters
-        if not is_known or adapters not in ([], [causal_lm.ADAPTER]):
+        if not is_known or adapters not in ([], [causal_lm.ADAPTER]) or causal_lm.obstacle(model):
             return None
         prefix = "model." if self.run.weights.others else ""
         return causal_lm.describe(model, self.trainer.processing_class, prefix=prefix)

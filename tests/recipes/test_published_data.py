@@ -79,8 +79,8 @@ def test_a_table_with_tabs_and_quoting_keeps_it(text) -> None:
     assert rows("a.tsv") == [(text, "a"), ("plain", "b")]
 
 
-def test_quotes_that_join_rows_of_a_csv_file_are_named() -> None:
-    with pytest.warns(UserWarning, match="line 2: quotes join 4 lines"):
+def test_quotes_that_join_rows_of_a_csv_file_are_refused() -> None:
+    with pytest.raises(ValueError, match="line 2: quotes join 4 lines"):
         rows(write("a.csv", 'text,label\n"a,0\nb,1\nc,0\nd",1\n'))
 
 

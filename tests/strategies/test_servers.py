@@ -104,7 +104,7 @@ def test_two_nodes_equal_two_ranks_with_twice_the_batch_in_each_loop(name):
         assert ("2 devices form one replica" in said) == (options != {"within": 2})
         assert ("machines gossip while they compute" in said) == (name == "gossip")
         assert said.count(f"to the others, where DDP would have sent {as_bytes(STEPS * MODEL)}, and waited") == 1
-        assert "times as much" not in said
+        assert "sent its own messages" not in said
 
 
 @pytest.mark.slow
@@ -117,9 +117,9 @@ def test_the_last_line_has_the_bytes_of_the_machine(name, models):
 
 
 @pytest.mark.slow
-def test_an_explicit_plan_keeps_its_replicas_and_warns_once():
+def test_an_explicit_plan_keeps_its_replicas_and_names_what_would_send_less():
     _, said = on_nodes(with_trainer(lambda: dopt.GossipStrategy(dopt.Ring())))
-    assert said.count("together 1.33 times as much as with DDP; within='auto'") == 1
+    assert said.count("Each rank sent its own messages; within='auto'") == 1
     assert "form one replica" not in said
 
 

@@ -73,11 +73,12 @@ class Gain:
         if per_machine > 1:
             sent = sum(reports[rank][0] for rank in range(per_machine))
             text = f"this machine sent {as_bytes(sent)} to the others"
-        has_saved = True
+        has_saved, sends_copies = True, False
         if engine is not None:
             by_ddp = steps * _bytes_of_ddp(engine, module, engine.world.size // per_machine)
             text += f", where DDP would have sent {as_bytes(by_ddp)}"
             has_saved = sent < (1 - _LITTLE) * by_ddp
+            sends_copies = per_machine > 1 and engine.plan.within == 1 and sent > (1 + _LITTLE) * by_ddp
 
         # The link holds up every rank. A slow loader or device holds up all but its own.
         shares = {rank: share for rank, (_, share) in reports.items()}
@@ -86,7 +87,11 @@ class Gain:
         unit = "step" if steps == 1 else "steps"
         subject = f"{text}, and" if self._tells_bytes else "the run"
         line = f"In {steps:,} {unit} {subject} waited for messages {share:.0%} of the time."
-        if not has_saved and share < _LITTLE:
+        if sends_copies:
+            line += (
+                " Each rank sent its own messages; within='auto' makes a machine one replica, which sends them once."
+            )
+        elif not has_saved and share < _LITTLE:
             line += " DDP would have done as well."
         if share >= _MUCH and engine is not None:
             line += f" {_remedy(engine.plan)}"
