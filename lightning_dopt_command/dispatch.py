@@ -14,7 +14,7 @@ from importlib.util import find_spec
 from lightning_dopt_command.errors import BadInputError, RefusalError
 from lightning_dopt_command.names import COMMANDS, LIGHTNING
 from lightning_dopt_command.run import main as run_command
-from lightning_dopt_command.system import terminal
+from lightning_dopt_command.system import process_list, terminal
 from lightning_dopt_command.version import __version__
 
 HELP = """usage: dopt COMMAND ...
@@ -116,7 +116,7 @@ def lightning_callbacks() -> list[object]:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the console script; bad input prints one line to stderr and exits with status 2."""
-    words = sys.argv[1:] if arguments is None else list(arguments)
+    words = process_list.own_words() if arguments is None else list(arguments)
     terminal.use_utf8()
     try:
         if words and words[0] in _TAKE_INVITATIONS:
@@ -187,8 +187,11 @@ def _without_garbage_collection() -> Iterator[None]:
 
 
 def _with_whole_invitation(words: Sequence[str]) -> list[str]:
-    from lightning_dopt_command.store.host import pasted
+    """Return the words with an invitation in one piece. Other users see neither that nor the keys of a bucket."""
+    from lightning_dopt_command.store.host import invitation, pasted
 
+    if any(secret in word.lower() for word in words for secret in (invitation.PREFIX, "--store_options")):
+        process_list.hide(words)
     try:
         return pasted.reassembled(words)
     except RefusalError as error:

@@ -21,6 +21,7 @@ from lightning_dopt.checkpoints.rank_files import RankFiles
 from lightning_dopt.checkpoints.whole_files import WholeFiles, refuse_changed
 from lightning_dopt.cli import experiment, names, resuming, trackers
 from lightning_dopt.cli.advice import advice_as_options
+from lightning_dopt.cli.bucket_options import refuse_secrets
 from lightning_dopt.cli.hints import hide_hints_about, is_of_recipe, without_hints
 from lightning_dopt.cli.opening import Opening, given_name
 from lightning_dopt.cli.optimizers import replace_optimizers, with_class_paths
@@ -151,7 +152,7 @@ class DoptCLI(LightningCLI):
             raise missing
         trackers.require_package(self._tracker)
         _check_strategy(config.trainer.strategy)
-        _refuse_keys(config)
+        refuse_secrets(config)
         _follow_torchrun(config.trainer)
         _respect_precision(config)
         try:
@@ -292,15 +293,6 @@ def _follow_torchrun(trainer: Namespace) -> None:
         trainer.devices = local
     if trainer.num_nodes == 1 and str(trainer.devices) == str(local):
         trainer.num_nodes = world // local
-
-
-def _refuse_keys(config: Namespace) -> None:
-    """Keep the secrets of a bucket out of the saved configuration, which lies among the logs that people share."""
-    for name in config.get("trainer.strategy.init_args.store_options") or ():
-        if name.lower().endswith(("key", "token", "secret", "key_base64")):  # as all such settings of obstore do
-            raise BadInputError(
-                f"store_options: {name} would be saved with the logs; pass the key by the environment or by a profile"
-            )
 
 
 def _respect_precision(config: Namespace) -> None:

@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import secrets
 import socket
+import sys
+import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lightning_dopt.cli.parsers import OneLine
 from lightning_dopt.cli.report_page import LoggedRun, machines, page, runs
 from lightning_dopt.errors import RefusalError
-from lightning_dopt_command import overview
+from lightning_dopt_command import atomic, overview
 from lightning_dopt_command.errors import BadInputError
 from lightning_dopt_command.store import places, series
 from lightning_dopt_command.store.credentials import OPTIONS_HELP, parse_options
@@ -29,7 +33,6 @@ BUCKET_SECONDS = 10.0
 """The same where requests are billed."""
 PATIENCE = 3.0
 """Seconds for which a request waits for the store. Then it gets the last overview, with a notice."""
-_LOCAL_NAMES = ("localhost", "127.0.0.1", "[::1]")
 _HEADERS = {
     "Cache-Control": "no-store",
     "X-Content-Type-Options": "nosniff",
@@ -57,6 +60,8 @@ class Watcher:
         self._reading: asyncio.Future[None] | None = None
         self._read_at = time.monotonic()
         self._problem = ""
+        self.token = secrets.token_hex(16)
+        """Begins the path of each request. Other users of this machine reach the port too, and so do sites in a browser."""
 
     async def read(self) -> None:
         """Read the run. A host may not have one yet.
@@ -71,13 +76,13 @@ class Watcher:
         """Answer with the page, or with what changes on it."""
         from aiohttp import web
 
-        # A site on the internet can let its own name point to this machine, and would then read the page.
-        if request.host not in _LOCAL_NAMES and request.host.rpartition(":")[0] not in _LOCAL_NAMES:
-            return web.Response(status=403, text="open this page as localhost")
-        if request.method != "GET" or request.path not in ("/", "/state"):
+        token, slash, name = request.path[1:].partition("/")
+        if not secrets.compare_digest(token.encode(errors="replace"), self.token.encode()):
+            return web.Response(status=403, text="open the whole address that `dopt watch` has printed")
+        if request.method != "GET" or slash + name not in ("/", "/state"):
             return web.Response(status=404, text="no such page")
         problem = await self._refresh()
-        if request.path == "/":
+        if not name:
             return web.Response(text=self.page(), content_type="text/html", headers=_HEADERS)
         run = self.run
         state = {"parts": machines.parts(run), "columns": machines.columns(run), "ended": run.has_ended}
@@ -145,6 +150,18 @@ def _listen(port: int | None) -> socket.socket:
         raise OSError(f"--port={port}: {error.strerror}; use a different port") from error
 
 
+@contextlib.contextmanager
+def _shown(address: str) -> Iterator[str]:
+    """Yield the address for a terminal. Other output may end in a log, so it gets the name of a private file."""
+    if sys.stdout.isatty():
+        yield address
+        return
+    with tempfile.TemporaryDirectory(prefix="dopt-watch-") as folder:
+        file = Path(folder, "address")
+        atomic.write(file, f"{address}\n".encode(), private=True)
+        yield f"the address in {file}"
+
+
 async def _serve(watcher: Watcher, port: socket.socket) -> None:
     from aiohttp import web  # other commands should not wait for its import
 
@@ -155,9 +172,10 @@ async def _serve(watcher: Watcher, port: socket.socket) -> None:
         watcher.page()  # a missing package is reported in the terminal
         await web.SockSite(runner, port).start()
         number = port.getsockname()[1]
-        print(f"Open http://localhost:{number} in a browser. Ctrl-C ends the page, not the run.")
-        print(f"From another machine, first run: ssh -L {number}:localhost:{number} THIS_MACHINE", flush=True)
-        await asyncio.Event().wait()
+        with _shown(f"http://localhost:{number}/{watcher.token}/") as address:
+            print(f"Open {address} in a browser. Ctrl-C ends the page, not the run.")
+            print(f"From another machine, first run: ssh -L {number}:localhost:{number} THIS_MACHINE", flush=True)
+            await asyncio.Event().wait()
     finally:
         await runner.cleanup()
         await watcher.source.close()

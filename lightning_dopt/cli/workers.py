@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from lightning_dopt.cli import names
 from lightning_dopt.cli.parsers import OneLine, count, one_line
+from lightning_dopt.strategies.elastic.runtime.loopback import LOOPBACK
 from lightning_dopt.strategies.elastic.runtime.workers import supervise
 from lightning_dopt_command.errors import BadInputError
 
@@ -25,7 +26,8 @@ def workers_command(arguments: Sequence[str]) -> int:
     parser.add_argument(
         "--lighthouse", type=str, help="address of a running lighthouse, instead of a new one on this machine"
     )
-    parser.add_argument("--bind", type=str, default="0.0.0.0:29510", help="address on which a new lighthouse listens")
+    listens = "address of a new lighthouse (default: port 29510, only on loopback unless there are other machines)"
+    parser.add_argument("--bind", type=str, help=listens)
     parser.add_argument("--host", type=str, help="host name of this machine for other machines")
     parser.add_argument("--min_workers", type=count, default=1, help="smallest number of workers in a round")
     parser.add_argument("--wait", type=float, default=60.0, help="seconds that a round waits for late workers")
@@ -55,9 +57,12 @@ def workers_command(arguments: Sequence[str]) -> int:
         raise BadInputError("--max_restarts and --wait must be at least 0, --dead_after more than 0")
     if given.min_workers > total:
         raise BadInputError(f"--min_workers={given.min_workers}: there are only {total} workers")
+    has_others = total > given.n or given.host or given.lighthouse
+    bind = given.bind or f"{'0.0.0.0' if has_others else LOOPBACK}:29510"
+    host = LOOPBACK if not has_others and bind.startswith(f"{LOOPBACK}:") else given.host
     try:
         return supervise(
-            command, given.n, given.first, total, given.lighthouse, given.bind, given.host, given.min_workers, given.wait,
+            command, given.n, given.first, total, given.lighthouse, bind, host, given.min_workers, given.wait,
             given.dead_after, given.max_restarts, given.spare, own_gpu=given.own_gpu,
         )  # fmt: skip
     except ImportError as error:

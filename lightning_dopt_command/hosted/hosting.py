@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 
 from lightning_dopt_command.errors import RefusalError
@@ -111,7 +112,9 @@ def _invite(service: server.Host, options: HostOptions, folder: Folder, launcher
     watch = terminal.join(["dopt", "watch", str(folder.typed)])
     launcher.say(f"`{watch}` shows all machines in a browser; on each other machine, run:")
     command = terminal.join(options.command) or "python train.py"
-    print(f"\n  dopt join {public.word} -- {command}\n", flush=True)
+    # Any other output may end in a log that other users can read.
+    word = public.word if os.isatty(1) else "INVITATION"
+    print(f"\n  dopt join {word} -- {command}\n", flush=True)
     if options.address is None:
         advice = addresses.advice(public.host, public.port)
         if advice:

@@ -4,6 +4,7 @@
 * :mod:`.held`: renames and deletions of files that another program has open.
 * :mod:`.limits`: of open files and of memory.
 * :mod:`.power`: sleep.
+* :mod:`.process_list`: secrets in a command line.
 * :mod:`.signals`: requests to stop.
 * :mod:`.tree`: a command with all its processes.
 * :mod:`.terminal`: quoting, encodings and escapes.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -227,6 +228,18 @@ def test_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
             f"fit {TASK} --trainer.strategy=lightning_dopt.SiteStrategy --trainer.strategy.url=store "
             """--trainer.strategy.store_options='{"region": "a", "AWS_SECRET_ACCESS_KEY": "made-up"}'""",
             "store_options: AWS_SECRET_ACCESS_KEY would be saved with the logs",
+        ),
+        *(
+            (
+                f"fit {TASK} --trainer.strategy=lightning_dopt.SiteStrategy --trainer.strategy.url=store "
+                f"--trainer.strategy.store_options='{json.dumps({'endpoint': 'http://127.0.0.1:1', **options})}'",
+                f"store_options: {name} would be saved with the logs",
+            )
+            for name, options in {
+                "proxy_url": {"skip_signature": True, "proxy_url": "http://me:made-up@127.0.0.1:1"},
+                "default_headers": {"client_options": {"timeout": "9s", "default_headers": {"Authorization": "x"}}},
+                "azure_storage_endpoint": {"azure_storage_endpoint": "http://127.0.0.1:1/?sig=made-up"},
+            }.items()
         ),
         (f"fit {TASK} --trainer.strategy=diloco --ckpt_path=none.ckpt", "--ckpt_path=none.ckpt: no such file"),
     ],

@@ -3,7 +3,6 @@
 import hashlib
 import json
 import os
-import re
 import sys
 import time
 from urllib.request import ProxyHandler, build_opener
@@ -18,6 +17,7 @@ from tests.support import device_tools, relayed_ranks, slow_command
 from tests.support.relayed_ranks import bad_link, results_of
 from tests.support.relayed_ranks import machines as machines
 from tests.support.slow_command import _nodes, needs_nodes  # noqa: F401
+from tests.support.watched import page_address
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 SHARDED = ["sharded"] if torch.__version__ >= "2.9" else []
@@ -116,7 +116,7 @@ def test_status_watch_stop_and_export(machines):
         time.sleep(0.1)
     assert {(each["name"], each["state"]) for each in facts["machines"]} == {("a", "training"), ("b", "training")}
     watch = machines.start("watch", ["-m", "lightning_dopt_command", "watch", there, "--port", 0], {})
-    page = re.search(r"http://localhost:\d+", watch.says("http://localhost:").said)[0]
+    page = page_address(watch.says("ssh -L").said)
     with build_opener(ProxyHandler({})).open(page) as answer:
         assert "The machines are fixed ranks" in answer.read().decode()
     assert "save and stop" in command("stop", [there])

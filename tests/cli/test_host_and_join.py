@@ -5,10 +5,12 @@ import os
 import signal
 import socket
 import sys
+import textwrap
 import time
 from dataclasses import replace
 from pathlib import Path
 
+import psutil
 import pytest
 
 import lightning_dopt_command as dopt
@@ -47,7 +49,8 @@ def test_both_commands_give_their_command_the_run(machines):
     began = time.time()
     host = machines.host("--address", "host.invalid:443", *python(REPORTS + "until('end')"))
     word = machines.word()
-    assert f"  dopt join {word} -- {sys.executable} -c " in host.said
+    assert f"  dopt join INVITATION -- {sys.executable} -c " in host.said
+    assert word not in host.said
     assert Invitation.parse(word).address == "host.invalid:443"
     inside = f"127.0.0.1:{machines.port}"
     joiner = machines.join(word, "--address", inside, "--name", "home", *python(REPORTS))
@@ -63,6 +66,35 @@ def test_both_commands_give_their_command_the_run(machines):
     assert Path("a/objects/founder").read_text() == name
     assert {mode(path) for path in ("a/invitation", "a/machine.json", "b/machine.json")} == {0o600}
     assert joiner.said == f"dopt join: reached dopt://{inside}; this machine is home\n"
+
+
+@pytest.mark.slow
+def test_only_a_terminal_gets_the_invitation(machines):
+    screen, terminal = os.openpty()
+    machines.host(
+        setting=f"import os; os.dup2({terminal}, 1); os.write(2, b'dopt join INVITATION')", pass_fds=[terminal]
+    )
+    shown = b""
+    while b" -- " not in shown:
+        shown += os.read(screen, 1000)
+    assert f"dopt join {machines.word()} -- ".encode() in shown
+    os.close(screen)
+    os.close(terminal)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pieces", [1, 3])
+def test_a_pasted_invitation_leaves_the_list_of_processes(machines, pieces):
+    machines.host()
+    word = machines.word()
+    parts = textwrap.wrap(word, len(word) // pieces + 1)
+    joiner = machines.join(*parts, *python("join(); (here / 'there').touch(); until('end')"))
+    machines.has("b/there")
+    launcher = psutil.Process(joiner.process.pid)
+    lines = [" ".join(process.cmdline()) for process in (launcher, *launcher.children(recursive=True))]
+    assert not [part for part in parts if part in " ".join(lines)]
+    Path("end").touch()
+    assert joiner.status() == 0
 
 
 @pytest.mark.slow

@@ -5,13 +5,14 @@ import re
 import shutil
 import signal
 import time
+from urllib.parse import urlsplit
 
 import pytest
 
 from lightning_dopt.cli import main
 from lightning_dopt_command import readings
 from tests.support import tools
-from tests.support.watched import Programs, until
+from tests.support.watched import Programs, page_address, until
 
 pytestmark = [pytest.mark.timeout(600)]
 
@@ -46,7 +47,8 @@ def page():
 
 def serve(programs, run):
     programs.start("watch", f"watch {run} --port 0")
-    return int(until(lambda: re.search(r"http://localhost:(\d+) ", programs.said("watch")))[1])
+    until(lambda: "ssh -L" in programs.said("watch"))
+    return page_address(programs.said("watch"))
 
 
 def shows(page, selector, text):
@@ -66,7 +68,7 @@ def test_the_page_follows_a_hosted_run_through_a_kill_and_becomes_its_report(pag
     with Programs(tmp_path) as programs:
         programs.host("rented")
         assert "dopt watch dopt_run" in programs.said("server")
-        page.goto(f"http://127.0.0.1:{serve(programs, programs.invitation)}")
+        page.goto(serve(programs, programs.invitation))
         shows(page, "#glance", "Waiting for the first machine")
 
         programs.train("rented", job)
@@ -103,7 +105,7 @@ def test_the_page_follows_a_hosted_run_through_a_kill_and_becomes_its_report(pag
 
 
 @pytest.mark.slow
-def test_names_stay_text_and_only_localhost_gets_the_page(page, tmp_path):
+def test_names_stay_text_and_only_the_owner_gets_the_page(page, tmp_path):
     name = '"></script><u>$$x$$ & ' + "long" * 30
     folder = tmp_path / "<u>run"
     folder.mkdir()
@@ -114,8 +116,8 @@ def test_names_stay_text_and_only_localhost_gets_the_page(page, tmp_path):
 
     report(1)
     with Programs(tmp_path) as programs:
-        port = serve(programs, folder)
-        assert "<u>" not in page.goto(f"http://127.0.0.1:{port}").text().partition("<script")[0]
+        address = serve(programs, folder)
+        assert "<u>" not in page.goto(address).text().partition("<script")[0]
         report(2)
         shows(page, "#glance", "at step 2")
         assert page.locator("#glance tbody th").text_content() == name
@@ -123,9 +125,11 @@ def test_names_stay_text_and_only_localhost_gets_the_page(page, tmp_path):
         assert not page.locator("u").count()
         fits_a_phone(page)
 
-        for host, path, status in (("other.test", "/", 403), ("localhost:1", "/", 200), ("localhost", "/said", 404)):
+        port, secret = urlsplit(address).port, urlsplit(address).path
+        assert secret.strip("/") not in programs.said("watch")
+        for path, status in (("/", 403), ("/state", 403), ("/%C3%A4/", 403), (secret, 200), (f"{secret}said", 404)):
             connection = http.client.HTTPConnection("127.0.0.1", port)
-            connection.request("GET", path, headers={"Host": host})
+            connection.request("GET", path)
             assert connection.getresponse().status == status
             connection.close()
         assert programs.start("second", f"watch {folder} --port {port}").wait() == 2

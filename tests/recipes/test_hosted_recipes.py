@@ -83,7 +83,7 @@ def test_two_machines_end_with_one_model(recipe, machines, capsys):  # noqa: F81
             role = ["host", "--port", machines.port, "--bind", "127.0.0.1"]
         words = [*role, "--name", name, "--", *command]
         started.append(machines.start(*words, variables={"PYTHONPATH": str(ROOT)}, cwd=folder))
-        started[0].says("dopt join dopt1")
+        started[0].says("dopt join INVITATION")
 
     for each in started:
         assert each.status(600) == 0, each.said

@@ -80,7 +80,7 @@ class Machines:
 
     def host(self, *words, folder="a", **options):
         listen = ["--port", self.port, "--bind", "127.0.0.1"]
-        return self.start("host", "--dir", folder, *listen, *words, **options).says("dopt join dopt1")
+        return self.start("host", "--dir", folder, *listen, *words, **options).says("dopt join INVITATION")
 
     def join(self, *words, **options):
         return self.start("join", "--dir", "b", *words, **options)

@@ -71,7 +71,7 @@ class Machines:
 
     def host(self, count, job, *words, **options):
         listen = ["--port", self.port, "--bind", "127.0.0.1", "--machines", count]
-        return self.launch("a", ["host", *listen, *words], job, **options).says("dopt join dopt1")
+        return self.launch("a", ["host", *listen, *words], job, **options).says("dopt join INVITATION")
 
     def join(self, name, job, *words, **options):
         return self.launch(name, ["join", self.folder / "a/dopt_run/invitation", *words], job, **options)
@@ -84,7 +84,7 @@ class Machines:
         for (name, words), command in zip(launchers.items(), commands, strict=True):
             dopt = [sys.executable, "-m", "lightning_dopt_command", *command.split()]
             started.append(self.start(name, [__file__, *words, "--name", name, "--restarts", "0", "--", *dopt], {}))
-            started[0].says("dopt join dopt1")
+            started[0].says("dopt join INVITATION")
         return started
 
     def over_plain_gloo(self, count, job):

@@ -239,7 +239,7 @@ def run(job):
                 started.append(start(command, env=env, stdout=log, stderr=log, start_new_session=True))
         for number, program in enumerate(started):
             if "watch" in program.args:  # it serves until Ctrl-C
-                until(lambda: "http://localhost" in Path("log0").read_text() or started[0].poll() is not None)
+                until(lambda: "ssh -L" in Path("log0").read_text() or started[0].poll() is not None)
                 program.send_signal(signal.SIGINT)
             allowed = (0, CANNOT_MAKE_NODES) if "slow" in program.args else (0,)
             assert program.wait(300) in allowed, (

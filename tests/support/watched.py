@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import sys
 import time
 from pathlib import Path
@@ -72,6 +73,13 @@ def until(condition):
         assert time.monotonic() < deadline
         time.sleep(0.05)
     return result
+
+
+def page_address(said):
+    """Return the address of the page from the output of ``dopt watch`` without a terminal."""
+    file = Path(re.search(r"the address in (.*) in a browser", said)[1])
+    assert not file.stat().st_mode & 0o077
+    return file.read_text().strip().replace("localhost", "127.0.0.1")
 
 
 class Programs:

@@ -11,6 +11,7 @@ import sys
 import time
 import tty
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import psutil
 import pytest
@@ -192,8 +193,9 @@ def test_windows_hosts_through_ctrl_c_and_a_killed_launcher(machines):
     torch.testing.assert_close(load_file(windows.folder / "my model" / "model.safetensors"), weights)
 
     windows.start("watch", "dopt_run")
-    windows.until(lambda: "http://" in windows.said)
-    address = re.search(r"http://\S+", windows.said)[0]
+    windows.until(lambda: "ssh -L" in windows.said)
+    drive, *names = re.search(r"the address in (.*) in a browser", windows.said)[1].split("\\")
+    address = Path(wine.variables()["WINEPREFIX"], "dosdevices", drive.lower(), *names).read_text().strip()
     fetch = f"import urllib.request as r; print(r.build_opener(r.ProxyHandler({{}})).open({address!r}).read().decode())"
     page = subprocess.run([*windows.sandbox.enter, sys.executable, "-c", fetch], capture_output=True, text=True)
     assert "<html" in page.stdout, page.stderr
@@ -224,8 +226,8 @@ def test_the_tutorial_with_a_linux_host(machines):
 
     linux.start("host", *LOCAL, "--machines", 2, *hosting[1:])
     invitation = linux.invitation()
-    linux.until(lambda: "dopt join dopt1" in linux.said)
-    windows.start(*shlex.split(re.search(r"dopt (join dopt1.*)", linux.said)[1]))
+    linux.until(lambda: "dopt join INVITATION" in linux.said)
+    windows.start(*shlex.split(re.search(r"dopt (join INVITATION.*)", linux.said)[1].replace("INVITATION", invitation)))
     assert windows.wait() == 0, windows.said
     assert linux.wait() == 0, linux.said
     assert invitation not in windows.said

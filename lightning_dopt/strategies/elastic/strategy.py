@@ -19,7 +19,7 @@ from lightning_dopt.checkpoints import replica_files, whole_files
 from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.checkpoints.rank_store import warns_on_error
 from lightning_dopt.checkpoints.rng import rng_state
-from lightning_dopt.comm import ProcessGroupWorld, SyncError
+from lightning_dopt.comm import ProcessGroupWorld, SyncError, single
 from lightning_dopt.comm.reminder import FIRST, Reminder
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.errors import RefusalError
@@ -204,6 +204,12 @@ class ElasticStrategy(ReplicaStrategy):
                 "devices=1 and num_nodes=1, started by `dopt workers`"
             )
         super().set_world_ranks()
+
+    @override
+    def setup_environment(self) -> None:
+        """Give this single process a default group without a port. Lightning's would listen on all addresses."""
+        single.connect(self.timeout)
+        super().setup_environment()
 
     @override
     def _make_world(self) -> ProcessGroupWorld:

@@ -22,7 +22,7 @@ from lightning_dopt.strategies.elastic.runtime.world import ElasticWorld
 from tests.contracts.promises import ScheduleFree
 from tests.contracts.rows import MasterSGD
 from tests.support.clock import real_time, until
-from tests.support.forked import Forked
+from tests.support.forked import Forked, run
 from tests.support.schedule_free import Validates
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, quiet, regression, trainer
 
@@ -349,3 +349,27 @@ def test_kill_9_costs_at_most_one_round_and_nobody_is_needed(
     assert starts[1] % 10 == 0
     weights = [torch.load(tmp_path / f"{j}.pt") for j in range(4)]
     assert all(torch.equal(weights[0], other) for other in weights)
+
+
+LISTENERS = """
+import os, sys, psutil, lightning_dopt
+from lightning.pytorch import Callback
+from tests.support.trainer_tools import Regressor, regression, trainer
+
+class Lists(Callback):
+    def on_train_batch_end(self, *_):
+        own = [each for pid in (os.getpid(), os.getppid()) for each in psutil.Process(pid).net_connections()]
+        with open(sys.argv[1], "w") as file:
+            print(*[each.laddr.ip for each in own if each.status == psutil.CONN_LISTEN], file=file)
+
+trainer(lightning_dopt.ElasticDiLoCoStrategy(2), 1, max_steps=6, callbacks=[Lists()]).fit(Regressor(), regression())
+"""
+
+
+def test_workers_of_one_machine_listen_only_on_loopback(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(LISTENERS)
+    words = ["workers", "-n", "1", "--max_restarts", "0", "--", sys.executable, "train.py", "addresses"]
+    run([sys.executable, "-m", "lightning_dopt_command", *words], tmp_path)
+    addresses = (tmp_path / "addresses").read_text().split()
+    assert len(addresses) >= 5  # the lighthouse, the manager, the store, the state and gloo
+    assert set(addresses) == {"127.0.0.1"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from typing import Any, Protocol
 from urllib.parse import urlsplit
@@ -22,6 +22,7 @@ from lightning_dopt.comm.reminder import FIRST, Reminder
 from lightning_dopt.comm.world import SyncError, World
 from lightning_dopt_command import gloo_interface
 
+from .loopback import LOOPBACK, confine
 from .outages import Outages
 
 LABEL = "members"
@@ -93,7 +94,9 @@ class TorchftMembers:
         self.worker, self.lighthouse, self.timeout = worker, lighthouse, timeout
         address = urlsplit(lighthouse if "://" in lighthouse else f"http://{lighthouse}")
         name = _own_name(host, address.hostname or "")
-        self._store = dist.TCPStore(name, 0, is_master=True, wait_for_workers=False)  # type: ignore[attr-defined]
+        patches = ExitStack()
+        port = confine(patches) if name == LOOPBACK else {"port": 0}
+        self._store = dist.TCPStore(name, is_master=True, wait_for_workers=False, **port)  # type: ignore[attr-defined]
         self._group = ProcessGroupGloo(timeout=timeout)
         try:
             self._manager = Manager(
@@ -116,6 +119,8 @@ class TorchftMembers:
             )
         except RuntimeError as error:
             raise self._no_quorum(error) from error
+        finally:
+            patches.close()
         self.rank, self.size = 0, 1
         self._closed = threading.Event()
         self._outages = Outages(worker, (address.hostname or "", address.port or 80), self._fail_round)
