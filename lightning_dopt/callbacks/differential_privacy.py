@@ -32,7 +32,7 @@ class DifferentialPrivacy(Callback):
     So its own messages are private even if the other ranks work together.
 
     Two data sets are neighbors if one training sample is replaced by a sample without a gradient. The number of samples and
-    the starting model are public. Ranks must not share samples, except as Lightning's ``DistributedSampler`` distributes them.
+    the starting model are public. The steps of all ranks add up, unless their samples are known to differ.
 
     ``privacy/epsilon`` is logged. The bound depends on the training loader; other samplers than these are refused:
 

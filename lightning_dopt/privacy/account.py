@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
@@ -16,6 +16,7 @@ from lightning_dopt.privacy.journal import FOLDER, Journal
 from lightning_dopt.strategies import ReplicaStrategy
 
 State = dict[str, Any]
+Value = TypeVar("Value")
 
 
 class Account:
@@ -37,7 +38,7 @@ class Account:
         """Whether batches may have been trained on after the checkpoint that this fit resumes."""
         self._journal: Journal | None = None
         self._loaded: State | None = None
-        self._running = self._shares = False
+        self._running = self._shares = self._lacks_limits = False
 
     @property
     def budget(self) -> Budget:
@@ -51,7 +52,7 @@ class Account:
         self._budget = self.budget
         self._running, self._shares = True, trainer.local_rank == 0
         self._loaded = self.rest = None
-        self.lost_batches = False
+        self.lost_batches = self._lacks_limits = False
 
     def close(self) -> None:
         """End a fit."""
@@ -86,7 +87,7 @@ class Account:
                 )
 
     def _recover(self, trainer: Trainer, loaded: State, own: list[State]) -> None:
-        records = [record for found in _of_all_ranks(trainer, own) for record in found]
+        records = [record for found in of_all_ranks(trainer, own) for record in found]
         before = self._budget.count
         for record in records:
             self._budget.catch_up(record["history"])
@@ -96,9 +97,7 @@ class Account:
             lost = self._budget.count - before
             rank_zero_info(f"DifferentialPrivacy: counts {lost:g} more step(s), which were taken after the checkpoint")
         elif not records and loaded["rest"] is None:
-            rank_zero_warn(
-                "DifferentialPrivacy: this checkpoint has no journal; steps that its run sent after it are not counted"
-            )
+            self._lacks_limits = bool(loaded["run"] or loaded["history"])  # otherwise no fit has written it
         elif not records and loaded["rest"][2]:
             self._budget.catch_up([*loaded["history"], loaded["rest"]])
             rank_zero_warn(
@@ -106,13 +105,25 @@ class Account:
                 f"{loaded['rest'][2]:g} further steps that its run could have taken are counted; copy that folder with it"
             )
 
+    def plan(self, noise: float, rate: float, steps: float) -> None:
+        """Note what the fit may still cost. That stands for the lost steps of a run that has left no word of its own limits."""
+        self.rest = [noise, rate, steps]
+        if self._lacks_limits:
+            self._lacks_limits = False
+            noises, rates, _ = zip(self.rest, *self._budget.history, strict=True)
+            self._budget.spend(min(noises), max(rates), steps)
+            rank_zero_warn(
+                f"DifferentialPrivacy: this checkpoint has no journal, so all {steps:g} further steps that its run could have "
+                "taken with this Trainer are counted"
+            )
+
     def saved_to(self, path: Any) -> None:
         """Keep the journal next to a checkpoint."""
         if self._journal is not None:
             self._journal.keep_in(folder_of(path))
 
-    def count(self, step: tuple[float, float] | None) -> None:
-        """Count a batch before anything of it is sent; with the noise and rate of its step, unless that is counted already."""
+    def count(self, step: tuple[float, float, int] | None) -> None:
+        """Count a batch before anything of it is sent; with the noise, rate and uses of its step, unless that is counted."""
         assert self._journal is not None
         self.batches += 1
         if step is not None:
@@ -151,7 +162,8 @@ def _local(folders: list[str]) -> list[str]:
     return [folder for folder in folders if os.path.isabs(folder) and "::" not in folder and "://" not in folder]
 
 
-def _of_all_ranks(trainer: Trainer, value: list[State]) -> list[list[State]]:
+def of_all_ranks(trainer: Trainer, value: Value) -> list[Value]:
+    """The plain data that each rank gives. Collective."""
     strategy = trainer.strategy
     if isinstance(strategy, ReplicaStrategy) and trainer.world_size > 1:
         return list(strategy.gather(value).values())

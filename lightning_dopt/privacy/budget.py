@@ -29,18 +29,19 @@ class Budget:
         self.history: list[list[float]] = []
         """Noise multiplier, sampling rate and number of steps."""
 
-    def spend(self, noise: float, rate: float) -> None:
-        """Count one step.
+    def spend(self, noise: float, rate: float, steps: float = 1) -> None:
+        """Count steps.
 
         Args:
             noise: Standard deviation of the noise, relative to the clipping bound.
             rate: Probability with which each sample is used.
+            steps: Their number.
         """
         for entry in self.history:
             if entry[:2] == [noise, rate]:
-                entry[2] += 1
+                entry[2] += steps
                 return
-        self.history.append([noise, rate, 1])
+        self.history.append([noise, rate, steps])
 
     @property
     def count(self) -> float:

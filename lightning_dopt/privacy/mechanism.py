@@ -18,6 +18,7 @@ from lightning_dopt.privacy.account import Account, largest, steps_left
 from lightning_dopt.privacy.diff2 import Diff2, Recursion
 from lightning_dopt.privacy.per_sample import Named, PerSample, tensors_of
 from lightning_dopt.privacy.sampling import Sampling
+from lightning_dopt.privacy.sharing import most_uses
 from lightning_dopt.strategies import ReplicaStrategy
 
 State = dict[str, Any]
@@ -50,6 +51,7 @@ class Mechanism:
         """The noise multiplier in use."""
         self._steps = 0
         self._rate = 1.0
+        self._uses = 1  # ranks in whose steps one sample may be
         self._sum: Named = {}  # of the present window of accumulation, without noise
         self._weight = 0.0  # of one sample in it
         self._deviation = 0.0  # of the noise that all its batches need
@@ -85,6 +87,7 @@ class Mechanism:
         if self.sampling is None or not self.sampling.describes(loaders):
             self.sampling = self._checked(Sampling(loaders))
             self._rate = largest(trainer, self.sampling.rate(repeatable=self.options.seed is not None))
+            self._uses = most_uses(trainer, self.sampling)
             # Only the files of a rank continue an epoch with the samples that it has not used yet.
             continues = first and self._layout == self.sampling.layout and not self.account.lost_batches
             if largest(trainer, float(not continues)):
@@ -102,7 +105,7 @@ class Mechanism:
         if self.options.estimator is not None:
             self.options.estimator.check_trainer(trainer, poisson)
             self._recursion.to(trainer.lightning_module.device)
-        self._plan(trainer, steps_left(trainer, index, poisson, self._layout is not None), first)
+        self._plan(trainer, self._uses * steps_left(trainer, index, poisson, self._layout is not None), first)
 
     def _checked(self, sampling: Sampling) -> Sampling:
         delta = self.account.budget.delta
@@ -138,19 +141,19 @@ class Mechanism:
                 f"DifferentialPrivacy: noise_multiplier={self.noise:.3g} spends epsilon {limit:g} in {left:g} steps"
             )
         changes = self.options.estimator
-        self.account.rest = [min(self.noise, changes.noise_multiplier) if changes else self.noise, self._rate, left]
+        self.account.plan(min(self.noise, changes.noise_multiplier) if changes else self.noise, self._rate, left)
 
-    def next_step(self, module: LightningModule) -> tuple[float, float]:
-        """Noise multiplier and sampling rate of the next step."""
+    def next_step(self, module: LightningModule) -> tuple[float, float, int]:
+        """Noise multiplier and sampling rate of the next step, and the number of ranks that take it on one sample."""
         changes = self.options.estimator
         if changes is None or self._recursion.restarts(module, changes.restart_every):
-            return self.noise, self._rate
-        return changes.noise_multiplier, self._rate
+            return self.noise, self._rate, self._uses
+        return changes.noise_multiplier, self._rate, self._uses
 
     def _count(self, module: LightningModule) -> None:
         assert self.sampling is not None
         assert self.account.rest is not None
-        step: tuple[float, float] | None = self.next_step(module)
+        step: tuple[float, float, int] | None = self.next_step(module)
         assert step is not None
         if not self.sampling.poisson and self._layout is not None and step[0] >= self._counted_noise:
             step = None
@@ -159,7 +162,7 @@ class Mechanism:
             if limit is not None and after > limit:
                 raise RefusalError(f"DifferentialPrivacy(max_epsilon={limit:g}): the next step would need {after:.3g}")
             self._layout, self._counted_noise = self.sampling.layout, step[0]
-            self.account.rest[2] = max(0, self.account.rest[2] - 1)
+            self.account.rest[2] = max(0, self.account.rest[2] - self._uses)
         self.account.known_noise |= self.options.seed is not None
         self.account.count(step)
 

@@ -68,6 +68,18 @@ def test_steps_after_the_checkpoint_are_counted(journal: str, tmp_path: Path) ->
 
 
 @pytest.mark.slow
+def test_a_checkpoint_without_a_journal_and_without_limits_counts_those_of_the_trainer(tmp_path: Path) -> None:
+    run(private(), data=poisson(), savers=saver(tmp_path), max_steps=7)
+    shutil.rmtree(tmp_path / FOLDER)
+    saved = torch.load(tmp_path / "step=3.ckpt")
+    saved["callbacks"]["DifferentialPrivacy"]["rest"] = None  # as in the first format, and before a fit's first batch
+    torch.save(saved, tmp_path / "step=3.ckpt")
+    callback = private()
+    run(callback, data=poisson(), ckpt=tmp_path / "step=3.ckpt", max_steps=7)
+    assert callback.epsilon == pytest.approx(spent(2.0, poisson().sampler.rate, 7 + 4, 1e-3))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "epochs"), [("continues", 1), ("went on", 2), ("main file alone", 2), ("other batches", 2), ("stock", 2)]
 )

@@ -41,8 +41,7 @@ class Still(Regressor):
 
 def spent(noise: float, rate: float, steps: int, delta: float = 1e-5) -> float:
     budget = Budget(delta)
-    budget.spend(noise, rate)
-    budget.history[0][2] = steps
+    budget.spend(noise, rate, steps)
     return budget.epsilon()
 
 

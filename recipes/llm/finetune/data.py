@@ -247,15 +247,14 @@ class TextData(DividedData):
             # Without files of its own, validation reads examples that were held out of the private ones.
             has_own_files = self._val_files and self._validated == self._val_files
             privacy.private_validation |= any(gather(self.trainer, not has_own_files))
-        else:
-            self._declare()
+        self._declare()
         self._shares = Shares(self.trainer, self.train.fingerprint, len(self._rows), at_random=True)
         self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
         self._shares.training()  # refuses too little data
         self._compare_ranks()
 
     def _declare(self) -> None:
-        """Tell a hosted run which machines have the same data."""
+        """Tell a hosted run, and the budget of a private one, which ranks have the same data."""
         self._rows.dopt_data_id = f"{self.train.fingerprint}, packed: {self.packing and self._context}"
         self.val.dopt_data_id = self.val.fingerprint
 
