@@ -121,11 +121,12 @@ class DataSetNotice:
         self._shares = shares
         if shares != self._said and self._same_shares == (LASTING if self._said else 2):
             self._said = shares
-            finding = "the machines have different data, which count"
+            finding = "the machines have different data"
             if any(offer.data.startswith(UNCOMPARED) for offer in record.counted):
-                finding = "could not compare the machines' data, so each machine reads all of its own, and they count"
+                finding = "could not compare the machines' data, so each machine reads all of its own"
             self._say(
-                f"{finding} whatever their speeds: {shares}; --weight changes that, and --same_data on all machines "
+                f"{finding}; whatever their speeds, the mean of their changes takes {shares}, and where the data disagree, "
+                "the larger side counts more than that; --weight changes the shares, and --same_data on all machines "
                 "declares that the data are equal"
             )
 

@@ -55,7 +55,8 @@ class Freezing:
         self._fragments = 0
         """The number of fragments that the run had when the upload began."""
         self._disagreements: Counter[FlatFragment] = Counter()
-        self._has_warned = False
+        self.disagreement = ""
+        """Names a weight that only other sites train, once there is one."""
 
     @property
     def waiting(self) -> Collection[str]:
@@ -121,12 +122,12 @@ class Freezing:
             self._disagreements.pop(fragments[0], None)
             return
         self._disagreements[fragments[0]] += 1
-        if self._disagreements[fragments[0]] >= DISAGREEMENTS and not self._has_warned:
-            self._has_warned = True
-            self.member.client.warn(
+        if self._disagreements[fragments[0]] >= DISAGREEMENTS and not self.disagreement:
+            self.disagreement = (
                 f"{names[0]!r} is frozen here, but another machine trains it; late and slow machines skip steps, so freeze "
-                "and unfreeze by epoch, or compare global_step with >="
+                "and unfreeze by epoch, compare global_step with >=, or use `dopt host --machines N --lockstep`"
             )
+            self.member.client.warn(self.disagreement)
 
     def still(self, live: Mapping[FlatFragment, Tensor], anchors: Mapping[FlatFragment, Anchor]) -> tuple[int, ...]:
         """Return the positions, among the tensors of a round, of the frozen and idle ones with no change left to send."""

@@ -31,6 +31,8 @@ JOIN_SECONDS = 300.0
 """Time after which the user is told that the command has not joined the run. It may still be loading."""
 HUNG_SECONDS = 120.0
 """Time without a step after which a host that has finished no longer waits for a command that hangs."""
+SEED = 29_600_417
+"""The seed of a command until it trains, so that all machines split their data alike. It is unlikely to be a script's own."""
 _LOOK_SECONDS = 0.5
 _STOPPED = (128 + signal.SIGINT, 128 + signal.SIGTERM)
 """Exit statuses of a command that was asked to end."""
@@ -202,6 +204,8 @@ class Launcher:
             environment["DOPT_WEIGHT"] = self._options.weight
         if self.is_lockstep or (self._uplink is not None and self._uplink.view.is_lockstep):
             environment["DOPT_LOCKSTEP"] = "1"
+        environment.update(_DOPT_SEED=str(SEED), _DOPT_SEEDED="")
+        environment.setdefault("PYTHONHASHSEED", "0")  # a script may split a set of names
         environment["PYTHONPATH"] = python_path(environment)
         environment.pop(invitation.VARIABLE, None)
         if place.invitation is not None:

@@ -88,7 +88,7 @@ class _LauncherParser(argparse.ArgumentParser):
         local = "let fits with one of Lightning's own strategies train on this machine alone"
         self.add_argument("--local_fits", action="store_true", help=local)
         weight = (
-            "how much this machine's data count if others have different data (default: its number of devices); "
+            "this machine's weight in the mean of the changes if others have different data (default: its number of devices); "
             "`samples` on all machines says that all data are random parts of one data set"
         )
         self.add_argument("--weight", metavar="NUMBER|samples", help=weight)

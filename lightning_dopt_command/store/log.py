@@ -4,6 +4,7 @@
 
     run.json                      format, salt, and the manifest: the plan, and options that all sites share
     model.json                    shapes, pieces, digests of the frozen weights, shared facts, the first step
+    scripts/<count>               the description of a changed script, in place of that in model.json
     sites/<number>                the name that has claimed this number
     names/<name>                  its number, for a site that returns
     data/<step>/<site>/<piece>    a piece of a site's change
@@ -58,7 +59,7 @@ RUN, MODEL, STOP, CONSTANTS, LEFT = "run.json", "model.json", "stop", "constants
 ALIVE, ENDED, FOUNDER = "alive", "ended", "founder"
 ALONE, ALONE_PARTS = "alone", "alone-parts"
 READY, MACHINES, CALENDARS = "ready", "machines", "calendars"
-EPOCHS, CHECKS, CAPACITY = "epochs", "checks", "capacity"
+EPOCHS, CHECKS, CAPACITY, SCRIPTS = "epochs", "checks", "capacity", "scripts"
 ADDED, ADDED_PARTS = "added", "added-parts"
 STATES, STATE_PARTS = "states", "state-parts"
 CONSTANT_PARTS = "constant-parts"

@@ -204,19 +204,6 @@ def test_each_machine_finds_the_batch_size_that_its_memory_holds(tmp_path, as_ca
     assert not (tmp_path / "objects" / "runs").exists()
 
 
-def test_another_script_is_named_but_not_what_may_differ(tmp_path):
-    def script(machine):
-        own = {"batch_size": 4 + machine.number, "num_workers": machine.number, "data": os.getcwd()}
-        module = Line(config={"smoothing": machine.number, **own}, optimizer=["SGD", "Adam"][machine.number])
-        machine.trainer(max_steps=8).fit(module, points(1.0))
-
-    _, second = hosted(script, tmp_path)
-    (line,) = [line for line in second.said.splitlines() if "a different script" in line]
-    assert "config.smoothing is 1 here and 0 in the run" in line
-    assert "the optimizer is Adam here and SGD in the run" in line
-    assert line.count("config.") == 1
-
-
 def test_a_host_says_that_it_continues_and_refuses_other_settings(tmp_path, monkeypatch):
     def start(steps, **config):
         def script(machine):

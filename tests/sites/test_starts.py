@@ -95,7 +95,7 @@ def test_sites_that_start_from_one_checkpoint_read_other_batches(tmp_path):
 
 def test_another_learning_rate_is_named(tmp_path):
     alone(tmp_path, Regressor(), max_steps=3)
-    with pytest.warns(UserWarning, match=r"has the learning rates \[0.01\], the run's first machine \[0.1\]"):
+    with pytest.warns(UserWarning, match="the learning rate is 0.01 here and 0.1 in the run"):
         alone(tmp_path, Regressor(optimizer=lambda parameters: torch.optim.SGD(parameters, 0.01)), max_steps=6)
 
 

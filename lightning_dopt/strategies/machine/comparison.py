@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -14,7 +13,7 @@ from torch.optim import Optimizer
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import EarlyStopping, ModelCheckpoint, Timer, rank_zero_warn
 from lightning_dopt.processes import launcher
-from lightning_dopt.strategies.machine import script
+from lightning_dopt.strategies.machine import held_out, script
 
 _TRAINER_OPTIONS = (
     "max_epochs",
@@ -31,9 +30,6 @@ _TRAINER_OPTIONS = (
     "reload_dataloaders_every_n_epochs",
 )
 """The options that decide the steps, and the collectives between them. The numbers of batches are compared later."""
-_OF_A_MACHINE = re.compile(r"(^|[_.])(seed|client|site|machine|node|shard|partition)([_.]|$)", re.IGNORECASE)
-"""Hyperparameters by which scripts choose a machine's data. A difference in them is only mentioned."""
-_NOT_OF_THE_MODEL = re.compile(r"(^|\.)(_[^.]*|transformers_version|use_cache|(torch_)?dtype)(\.|$)")
 
 Gather = Callable[[Any], Sequence[Any]]
 """Returns plain data of all ranks. Collective."""
@@ -56,10 +52,11 @@ def refuse_unequal_machines(
     Raises:
         ValueError: a rank differs from the first one, and no machine has ``--allow_changes``.
     """
+    held_out.end_common_seed()
     key = gather(secrets.token_hex(16))[0]
     own = script.describe(module, optimizers, key=key)
     own["options"] = {name: str(value) for name, value in (*options.items(), *_learning_rates(optimizers))}
-    own["model"] = script.hidden(_configurations(module), key)
+    own["model"] = script.configurations(module, key)
     descriptions, allowed = zip(*gather((own, bool(os.environ.get(launcher.ALLOW_CHANGES)))), strict=True)
     for rank, other in enumerate(descriptions):
         for line, is_usual in _differences(descriptions[0], other, rank):
@@ -73,23 +70,12 @@ def _learning_rates(optimizers: Sequence[Optimizer]) -> Iterator[tuple[str, str]
         yield f"the learning rate of optimizer {number}", script.learning_rates([optimizer])
 
 
-def _configurations(module: nn.Module) -> dict[str, Any]:
-    """Return the configurations of the models of ``transformers`` in a module. Equal shapes do not imply that they are equal."""
-    configurations: dict[str, Any] = {}
-    for part in module.modules():
-        config = vars(part).get("config")
-        if callable(getattr(config, "to_dict", None)):
-            configurations.setdefault(type(config).__name__, config)
-    values = script.plain_values({name: config.to_dict() for name, config in configurations.items()})
-    return {name: value for name, value in values.items() if not _NOT_OF_THE_MODEL.search(name)}
-
-
 def _differences(first: script.Description, other: script.Description, rank: int) -> Iterator[tuple[str, bool]]:
     """Yield a line for each difference, and whether machines often have such a difference on purpose."""
     labels = {"options": "", "hyperparameters": "the hyperparameter ", "optimizer": "the ", "model": "the model's "}
     for kind, label in labels.items():
         for name in script.differing(first[kind], other[kind]):
-            is_usual = kind == "hyperparameters" and (script.may_differ(name) or bool(_OF_A_MACHINE.search(name)))
+            is_usual = kind == "hyperparameters" and (script.may_differ(name) or script.chooses_data(name))
             values = other[kind][name], first[kind][name]
             line = f"{label}{name} differs between ranks 0 and {rank}"
             if not any(map(script.is_hidden, values)):

@@ -1,7 +1,8 @@
-"""Tell the user that a stored run continues, and where this script differs from the one that began it."""
+"""Refuse a script that differs from the run's, and tell the user that a stored run continues."""
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Mapping
 from typing import Any
@@ -9,51 +10,85 @@ from typing import Any
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private, rank_zero_info, rank_zero_warn
 from lightning_dopt.processes import launcher
+from lightning_dopt.sites.features.outcome.verdict import SAME_SPLIT
 from lightning_dopt.sites.site import Site
-from lightning_dopt.strategies.base.loop import Loop
-from lightning_dopt.strategies.machine import script
+from lightning_dopt.strategies.base.loop import Loop, TrainerLoop
+from lightning_dopt.strategies.machine import door, held_out, script
+from lightning_dopt_command.store.log import SCRIPTS
 
 _NAMED = 4
 """Differences that one line names."""
 
 
-def describe(loop: Loop, site: Site) -> dict[str, Any]:
-    """Return the entry ``script`` of the description of a run's model."""
-    settings = script.describe(loop.module, loop.optimizers, _private.datamodule_of(loop.module), site.entry.key)
-    return {"machine": site.options.name, "launch": os.environ.get(launcher.STARTED), "settings": settings}
+class OwnScript:
+    """The script of a machine that is about to join.
 
-
-def compare(site: Site, run: Mapping[str, Any] | None, own: Mapping[str, Any]) -> None:
-    """Name the differences between two results of :func:`describe`. A run may have none.
-
-    Raises:
-        ValueError: the machine that began the run was launched again with other settings. Under DDP that is a new run.
+    Args:
+        loop: Its training loop.
+        rates: The learning rates with which its optimizers were made.
+        leads: Whether this is its first rank, which alone compares.
     """
-    if run is None:
-        return
-    began_here = run["machine"] == own["machine"]
-    if usual := script.changed_as_usual(run["settings"], own["settings"]):
-        rank_zero_info(
-            f"These hyperparameters differ from the run's, which their names suggest is intended: {', '.join(usual)}"
-        )
-    settings = script.changed_settings(run["settings"], own["settings"], with_data=began_here)
-    changes = settings + script.changed_code(run["settings"], own["settings"])
-    if not changes:
-        return
+
+    def __init__(self, loop: Loop, rates: list[float], leads: bool) -> None:
+        self._loop = loop
+        self._rates = rates
+        self._split = held_out.Split(loop.trainer if leads and isinstance(loop, TrainerLoop) else None)
+
+    def describe(self, site: Site) -> dict[str, Any]:
+        """Return the entry ``script`` of the description of a run's model."""
+        loop, key = self._loop, site.entry.key
+        settings = script.describe(loop.module, loop.optimizers, _private.datamodule_of(loop.module), key)
+        settings |= door.describe(loop, key)
+        settings["training"]["the learning rate"] = " and ".join(map(str, self._rates))
+        launch = os.environ.get(launcher.STARTED)
+        return {
+            "machine": site.options.name,
+            "launch": launch,
+            "settings": settings,
+            "split": self._split.describe(key),
+        }
+
+    async def compare(self, site: Site, model: Mapping[str, Any], own: Mapping[str, Any]) -> None:
+        """Compare a result of :meth:`describe` with the run's script, which the host or its first machine may replace.
+
+        Raises:
+            ValueError: this machine would train something else, or on rows that another one holds out.
+        """
+        source = site.entry.source
+        later = await source.names(SCRIPTS)
+        run = json.loads(await source.read_whole(f"{SCRIPTS}/{later[-1]}") or b"") if later else model.get("script")
+        if run is None:
+            return
+        changes = door.differences(self._loop, run["settings"], own["settings"])
+        if self._split.overlaps(run.get("split", {}), site.entry.key):
+            changes.insert(0, f"the data are split differently, so validation rows would be trained on ({SAME_SPLIT})")
+        began_here = run["machine"] == own["machine"]
+        if began_here:
+            changes = list(dict.fromkeys(script.changed_settings(run["settings"], own["settings"]) + changes))
+        if not changes:
+            return
+        _refuse_or_warn(site, run, own, changes)
+        if (began_here or site.entry.hosts) and source is site.client:
+            await source.write(f"{SCRIPTS}/{len(later):06}", json.dumps(own).encode())
+
+
+def _refuse_or_warn(site: Site, run: Mapping[str, Any], own: Mapping[str, Any], changes: list[str]) -> None:
     named = ", ".join(changes[:_NAMED])
     if len(changes) > _NAMED:
         named += f", and {len(changes) - _NAMED} more"
-    if not began_here:
-        rank_zero_warn(
-            f"machine {own['machine']} runs a different script from {run['machine']}, which began the run: {named}; "
-            "their changes are averaged anyway, so give all machines the same code and configuration"
-        )
-        return
-    line = f"the script has changed since the run began: {named}; for a new run, use {other_place(site)}"
-    # Edited code is not refused, since that is how the cause of a crash is mended.
-    is_new_launch = launcher.is_launched() and run["launch"] != own["launch"]
-    if settings and is_new_launch and not os.environ.get(launcher.ALLOW_CHANGES):
-        raise RefusalError(f"{line}; to continue this one, add --allow_changes before the --")
+    allow = "add --allow_changes before the --" if launcher.is_launched() else f"set {launcher.ALLOW_CHANGES}=1"
+    if run["machine"] == own["machine"]:
+        line = f"the script has changed since the run began: {named}; for a new run, use {other_place(site)}"
+        advice = f"to continue this one, {allow}"
+        # Edited code is not refused, since that is how the cause of a crash is mended.
+        has_settings = not all(change.startswith(("the code of", "the module has")) for change in changes)
+        is_refused = has_settings and launcher.is_launched() and run["launch"] != own["launch"]
+    else:
+        line = f"machine {own['machine']} runs a different script from {run['machine']}: {named}"
+        advice = f"give all machines the same code and configuration, or {allow}"
+        is_refused = True
+    if is_refused and not os.environ.get(launcher.ALLOW_CHANGES):
+        raise RefusalError(f"{line}; {advice}")
     rank_zero_warn(line)
 
 

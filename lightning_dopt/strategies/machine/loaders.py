@@ -29,6 +29,7 @@ from lightning_dopt.strategies.machine.first_pass import (
     part_of_rank,
     shared_seed,
 )
+from lightning_dopt.strategies.machine.held_out import end_common_seed
 from lightning_dopt.strategies.machine.identity import DataNames, is_split_between_machines, own_name
 from lightning_dopt.strategies.machine.samplers import (
     Draws,
@@ -122,6 +123,8 @@ class SiteLoaders:
         Raises:
             ValueError: ``shares``, and samples that cannot be divided.
         """
+        if end_common_seed():
+            self.seed_of_rank = torch.distributed.get_rank()
         if self._is_new_setup:
             self._is_new_setup = False
             self.data = []

@@ -29,14 +29,17 @@ _MAY_DIFFER = re.compile(
     r"""(^|_)(
         paths?|dirs?|dirpath|directory|folders?|files?|filename|root|url|cache|ckpt|checkpoint(s|ing)?|resume
         |batch_?size|bs|micro_batch|accumulate|accumulation|workers|threads|pin_memory|prefetch
-        |devices?|gpus?|nodes|accelerator|strategy|compile|(local|global|node)_rank|host(name)?|port
+        |devices?|gpus?|nodes|accelerator|^strategy|compile|(local|global|node)_rank|host(name)?|port
         |(max|total|num|n|train|training)_(steps|epochs?|iters|time)
         |logger|logging|logdir|log_(every|interval|freq)|wandb|verbose|timestamp|(run|exp|experiment|job)_(name|id)
         |(hf|hub|api|auth|access)_(token|key)|secret|password|instantiator
     )(_|$)|^(epochs|steps|batch|token)$""",
     re.VERBOSE | re.IGNORECASE,
 )
-"""Names of places, of the hardware, of the length and the logs of a run, and of secrets. A difference in them is only mentioned."""
+"""Names of places, of the hardware, of the length and the logs of a run, and of secrets."""
+_OF_A_MACHINE = re.compile(r"(^|[_.])(seed|client|site|machine|node|shard|partition)([_.]|$)", re.IGNORECASE)
+_NOT_OF_THE_MODEL = re.compile(r"(^|\.)(_[^.]*|transformers_version|use_cache|gradient_checkpointing|\w*dtype)(\.|$)")
+_DATA_HOOKS = ("prepare_data", "train_dataloader", "val_dataloader", "test_dataloader", "predict_dataloader")
 _HIDDEN = "#"
 """Begins the hash that stands for a text."""
 _PATH = re.compile(r"[/~]|\.\.?[/\\]|\w+://|[A-Za-z]:[/\\]|\\\\\w")
@@ -70,7 +73,7 @@ def hidden(values: Mapping[str, Any], key: str) -> dict[str, str]:
     for name, value in values.items():
         has_text = any(isinstance(part, str) for part in (value if isinstance(value, list) else [value]))
         if not _is_path(value):
-            described[name] = f"{_HIDDEN}{keyed_hash(key, (name, value))}" if has_text else _as_text(value)
+            described[name] = f"{_HIDDEN}{keyed_hash(key, (name, value))}" if has_text else as_text(value)
     return described
 
 
@@ -88,30 +91,35 @@ def learning_rates(optimizers: Sequence[Optimizer]) -> str:
 
 def of_module(module: nn.Module) -> Description:
     """Return the hyperparameters of a module, and hashes of the user's classes in it."""
+    return {"hyperparameters": _shared_hyperparameters(module), "code": code_of(module, with_data=True)}
+
+
+def code_of(module: nn.Module, with_data: bool) -> dict[str, str]:
+    """Return hashes of the user's classes in a module; see :func:`tree_of`."""
     classes = dict.fromkeys(kind for part in module.modules() for kind in type(part).__mro__)
-    code = {kind.__name__: _hash_of_code(kind) for kind in classes}
-    return {
-        "hyperparameters": _shared_hyperparameters(module),
-        "code": {name: value for name, value in code.items() if value},
-    }
+    return {kind.__name__: code for kind in classes if (code := _hash_of_code(kind, with_data))}
 
 
-def changed_settings(run: Description, own: Description, with_data: bool) -> list[str]:
-    """Name the settings that both have, with different values. Machines may have data modules of their own."""
-    labels = {"hyperparameters": "the hyperparameter", "optimizer": "the"}
-    if with_data:
-        labels["data"] = "the data module's"
+def configurations(module: nn.Module, key: str) -> dict[str, str]:
+    """Return the :func:`hidden` configurations of the models of ``transformers`` in a module. Equal shapes do not imply them."""
+    found: dict[str, Any] = {}
+    for part in module.modules():
+        config = vars(part).get("config")
+        if callable(getattr(config, "to_dict", None)):
+            found.setdefault(type(config).__name__, config)
+    values = plain_values({name: config.to_dict() for name, config in found.items()})
+    return hidden({name: value for name, value in values.items() if not _NOT_OF_THE_MODEL.search(name)}, key)
+
+
+def changed_settings(run: Description, own: Description) -> list[str]:
+    """Name the settings that two starts of one machine both have, with different values."""
+    labels = {"hyperparameters": "the hyperparameter", "optimizer": "the", "data": "the data module's"}
     return [
-        f"{label} {name} {_difference(own[kind][name], run[kind][name])}"
+        f"{label} {name} {difference(own[kind][name], run[kind][name])}"
         for kind, label in labels.items()
         for name in differing(run[kind], own[kind])
         if kind == "optimizer" or not may_differ(name)
     ]
-
-
-def changed_as_usual(run: Description, own: Description) -> list[str]:
-    """Name the module's hyperparameters that differ, and that by their names only seem to describe a machine or a start."""
-    return list(filter(may_differ, differing(run["hyperparameters"], own["hyperparameters"])))
 
 
 def differing(run: Mapping[str, str], own: Mapping[str, str]) -> list[str]:
@@ -119,7 +127,8 @@ def differing(run: Mapping[str, str], own: Mapping[str, str]) -> list[str]:
     return [name for name, value in own.items() if run.get(name, value) != value]
 
 
-def _difference(own: str, run: str) -> str:
+def difference(own: str, run: str) -> str:
+    """Say how two described values differ, after their name."""
     if is_hidden(own) or is_hidden(run):
         return "differs from the run's"
     return f"is {own} here and {run} in the run"
@@ -130,11 +139,14 @@ def may_differ(name: str) -> bool:
     return any(map(_MAY_DIFFER.search, name.split(".")))
 
 
-def changed_code(run: Description, own: Description) -> list[str]:
-    """Name the classes that were edited or replaced."""
-    theirs = run["code"]
-    mine = own["code"]
-    changes = [f"the code of {name} differs" for name in mine if theirs.get(name, mine[name]) != mine[name]]
+def chooses_data(name: str) -> bool:
+    """Return whether a hyperparameter seems to be one by which scripts choose a machine's data."""
+    return bool(_OF_A_MACHINE.search(name))
+
+
+def changed_code(theirs: Mapping[str, str], mine: Mapping[str, str]) -> list[str]:
+    """Name the classes that were edited or replaced, between two results of :func:`code_of`."""
+    changes = [f"the code of {name} differs" for name in differing(theirs, mine)]
     added = sorted(mine.keys() - theirs.keys())
     removed = sorted(theirs.keys() - mine.keys())
     # A class that only one side has may be installed as a package on the other.
@@ -157,7 +169,7 @@ def _shared_hyperparameters(owner: object) -> dict[str, str]:
     shared = {}
     for name, value in hyperparameters(owner).items():
         if not may_differ(name) and not _is_path(value):
-            shared[name] = _as_text(value)
+            shared[name] = as_text(value)
     return shared
 
 
@@ -206,7 +218,8 @@ def _parts(value: Any) -> Mapping[Any, Any]:
     return {}
 
 
-def _as_text(value: object) -> str:
+def as_text(value: object) -> str:
+    """Return a value as a description has it."""
     text = f"{value:.9g}" if isinstance(value, float) else repr(value)
     if len(text) <= _LONGEST:
         return text
@@ -219,19 +232,33 @@ def _of_optimizers(optimizers: Sequence[Optimizer]) -> dict[str, str]:
     for number, optimizer in enumerate(optimizers, 1):
         for name, value in _flattened("", getattr(optimizer, "defaults", {}), 1):
             if name not in ("lr", "fused", "foreach", "capturable"):
-                settings[f"{name} of optimizer {number}"] = _as_text(value)
+                settings[f"{name} of optimizer {number}"] = as_text(value)
     return settings
 
 
 @cache
-def _hash_of_code(kind: type) -> str:
-    """Return a hash that ignores comments and layout; nothing for a class of an installed package, or without a source."""
+def tree_of(kind: type, with_data: bool) -> ast.AST:
+    """Return the syntax of a class, which is empty without a source. Its hooks for data and its paths may be left out."""
     try:
-        is_installed = re.search(r"[/\\](site|dist)-packages[/\\]", inspect.getfile(kind))
-        if is_installed or kind.__module__.partition(".")[0] in {"lightning_dopt", *sys.stdlib_module_names}:
-            return ""
         tree = ast.parse(textwrap.dedent(inspect.getsource(kind)))
     except (OSError, TypeError, SyntaxError):
+        return ast.Pass()
+    for node in () if with_data else ast.walk(tree):
+        if isinstance(node, ast.FunctionDef) and node.name in _DATA_HOOKS:
+            node.body = []
+        elif isinstance(node, ast.Constant) and _PATH.match(str(node.value)):
+            node.value = ""
+    return tree
+
+
+@cache
+def _hash_of_code(kind: type, with_data: bool) -> str:
+    """Return a hash that ignores comments and layout; nothing for a class of an installed package, or without a source."""
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
+    is_installed = re.search(r"[/\\](site|dist)-packages[/\\]", file)
+    if is_installed or kind.__module__.partition(".")[0] in {"lightning_dopt", *sys.stdlib_module_names}:
+        return ""
+    if isinstance(tree := tree_of(kind, with_data), ast.Pass):
         return ""
     # Versions of Python differ in the quotes and parentheses that they write, so the nodes give the structure.
     words = re.sub(r"""[()'"\\\s]""", "", ast.unparse(tree))

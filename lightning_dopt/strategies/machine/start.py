@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any, TypedDict
 
+import torch.distributed as dist
 from torch.optim import Optimizer
 
 from lightning_dopt.errors import RefusalError
@@ -19,6 +20,7 @@ from lightning_dopt.strategies.base.loop import Loop
 from lightning_dopt.strategies.machine import continuing
 from lightning_dopt.strategies.machine.first_pass import shared_seed
 from lightning_dopt.strategies.machine.frozen import FrozenWeights
+from lightning_dopt.strategies.machine.held_out import end_common_seed
 from lightning_dopt.strategies.machine.loaders import SiteLoaders
 from lightning_dopt.strategies.machine.pretrained import Pretrained
 from lightning_dopt.strategies.machine.tensors import SiteTensors
@@ -55,10 +57,10 @@ class SiteStart:
         self._started_at = started_at
         self.frozen = FrozenWeights(tensors, self._saved)
         self.rates = self._saved.get("rates") or _learning_rates(loop.optimizers)
+        self._script = continuing.OwnScript(loop, self.rates, leads=not dist.get_rank())
         self._description: dict[str, Any] = {
             "facts": loop.shared_facts(),
             "digests": self.frozen.digests,
-            "rates": self.rates,
             "data_seed": shared_seed(),
         }
 
@@ -84,7 +86,10 @@ class SiteStart:
         module = self._module
         is_launched = site.options.folder is not None
         has_later_runs = is_launched and await series.count(site.entry.source) > series.number_of(site.client.store)
-        compared = await self._compare_scripts(site)
+        own = self._description["script"] = self._script.describe(site)
+        # Before this site takes part in any round, unless another one creates the run meanwhile.
+        if (earlier := await stored.description(site.entry)) is not None:
+            await self._script.compare(site, earlier, own)
         model = await site.join(
             {"frozen": self.frozen.hash, **self._description},
             Resumed(self._step, self._saved.get("own"), self._saved.get("run")),
@@ -92,8 +97,8 @@ class SiteStart:
             # Later fits may have started from this run's last model, so it stays as it is.
             wanted_since=-math.inf if has_later_runs else self._started_at,
         )
-        if not compared:
-            continuing.compare(site, model.get("script"), self._description["script"])
+        if earlier is None:
+            await self._script.compare(site, model, own)
         # A run without a calendar does not know that a loop has ended it early.
         if has_later_runs and site.head.last and not site.head.stopped and not site.counter.has_calendar:
             site.counter.end_here()
@@ -118,19 +123,12 @@ class SiteStart:
             stores_constants=site.created or died_early,
         )
 
-    async def _compare_scripts(self, site: Site) -> bool:
-        """Compare this script with the run's before taking part in any round. Return ``False`` if the run has none yet."""
-        own = self._description["script"] = continuing.describe(self._loop, site)
-        model = await stored.description(site.entry)
-        if model is not None:
-            continuing.compare(site, model.get("script"), own)
-        return model is not None
-
     def seed(self, run: JoinedRun, loaders: SiteLoaders, reseed: Callable[[int, int], None]) -> None:
         """Give this site an order of the data and random numbers of its own, unless its own checkpoint has them.
 
         All sites may have called ``seed_everything`` with one number, or resume from one checkpoint.
         """
+        end_common_seed()
         loaders.run = run["creator"]
         if self._saved:
             loaders.begin_at(self._saved["began"])
@@ -173,11 +171,6 @@ class SiteStart:
             rank_zero_warn(
                 f"machine {name} ends at step {site.last_step}, the run's first machine at step {model['end']}, so their "
                 "schedules may differ; use the same max_steps on all machines"
-            )
-        if model.get("rates", self.rates) != self.rates:
-            rank_zero_warn(
-                f"machine {name} has the learning rates {self.rates}, the run's first machine {model['rates']}; their changes "
-                "are averaged anyway"
             )
         seed = self._description["data_seed"]
         if site.options.folder is not None and model.get("data_seed", seed) != seed:

@@ -120,7 +120,7 @@ class RanksRestart(RestartCheckpoint):
     def _check_resumed(self, trainer: Any) -> None:
         """Refuse settings that the checkpoint would silently undo. Collective."""
         stored = self._stored.get("script", self._about["script"])
-        changes = trainer.strategy.broadcast(script.changed_settings(stored, self._about["script"], with_data=True))
+        changes = trainer.strategy.broadcast(script.changed_settings(stored, self._about["script"]))
         if changes and not trainer.strategy.broadcast(bool(os.environ.get(launcher.ALLOW_CHANGES))):
             raise RefusalError(
                 f"{changes[0]} that {self.path} continues; use {self._new_run} on all machines for a new run, or "

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from functools import partial
 
 import pytest
@@ -59,6 +60,13 @@ def checked(folder, script, **options):
     return status
 
 
+def stopped(folder, script, cause, **options):
+    """Return whether a machine has stopped for this cause, and the run has kept the steps so far."""
+    outcomes = hosted(script, folder, check=False, **options)
+    assert json.loads(command("status", [str(folder / "objects"), "--json"]))["step"] > 0
+    return any(outcome.status == 1 and re.search(f"RefusalError: .*{cause}", outcome.said) for outcome in outcomes)
+
+
 @slow
 def test_a_plain_script_passes(tmp_path):
     status = checked(tmp_path, Script(schedule="linear"))
@@ -105,22 +113,21 @@ def test_equal_batches_are_found(tmp_path, train, found):
     assert checked(tmp_path, partial(fit, train=train, max_epochs=1))["findings"] == found
 
 
-class Noisy(data.Subset):
-    def __getitems__(self, indices):
-        return [(inputs + torch.randn(4), *rest) for inputs, *rest in super().__getitems__(indices)]
-
-
 @slow
-@pytest.mark.parametrize("kind", [data.Subset, Noisy], ids=["as they are", "augmented"])
-def test_training_on_another_machines_validation_samples_is_found(tmp_path, kind):
-    def part(kind, start, stop, number):
-        listing = torch.randperm(192, generator=torch.Generator().manual_seed(number)).tolist()
-        return data.DataLoader(kind(rows(), listing[start:stop]), 16)
+@pytest.mark.parametrize("is_allowed", [False, True])
+def test_training_on_another_machines_validation_samples_stops(tmp_path, is_allowed, monkeypatch):
+    def part(start, stop, number):
+        """These are copies, so only their values tell where they are from."""
+        listing = torch.randperm(192, generator=torch.Generator().manual_seed(number))
+        return data.DataLoader(data.TensorDataset(*rows()[listing[start:stop]]), 16)
 
-    script = partial(fit, train=partial(part, kind, 0, 144), val=partial(part, data.Subset, 144, 192))
-    status = checked(tmp_path, script)
-    assert status["findings"] == ["validation"]
-    assert status["leaked"] == pytest.approx(0.75 * (kind is data.Subset), abs=0.12)
+    script = partial(fit, train=partial(part, 0, 144), val=partial(part, 144, 192))
+    if is_allowed:
+        monkeypatch.setenv("DOPT_ALLOW_CHANGES", "1")
+        status = checked(tmp_path, script)
+        assert (status["findings"], status["leaked"]) == (["validation"], pytest.approx(0.75, abs=0.12))
+    else:
+        assert stopped(tmp_path, script, "of the validation samples")
 
 
 @slow
@@ -158,9 +165,22 @@ def test_a_gather_in_training_names_the_flag_that_gives_all_ranks(tmp_path):
 
 
 @slow
-@pytest.mark.parametrize("schedule", ["given length", "by hand"])
-def test_a_schedule_that_a_late_machine_spoils_is_found(tmp_path, schedule):
-    assert checked(tmp_path, Script(schedule=schedule), late=8)["findings"] == ["schedule"]
+def test_a_gather_in_the_loss_stops(tmp_path):
+    class Gathering(Model):
+        def training_step(self, batch):
+            return super().training_step(batch) * self.all_gather(torch.ones(1)).sum()
+
+    assert stopped(tmp_path, partial(fit, module=Gathering), "all_gather.*--lockstep")
+
+
+@slow
+def test_a_cosine_that_rises_again_is_found(tmp_path):
+    assert checked(tmp_path, Script(schedule="given length"), late=8)["findings"] == ["schedule"]
+
+
+@slow
+def test_a_rate_by_hand_that_a_late_machine_spoils_stops(tmp_path):
+    assert stopped(tmp_path, Script(schedule="by hand"), "learning rate.*--lockstep", late=8)
 
 
 @slow
@@ -294,7 +314,7 @@ def test_no_text_of_a_hyperparameter_leaves_its_machine_and_each_difference_is_n
         texts = {"credentials": f"made-up-{machine.number}", "pooling_strategy": ["mean", "max"][machine.number]}
         fit(machine, partial(Model, **texts), max_epochs=1)
 
-    _, other = hosted(script, tmp_path)
+    _, other = hosted(script, tmp_path, check=False, late=2)
     assert "credentials" in other.said
     assert "pooling_strategy" in other.said
     assert "made-up-0" not in other.said
@@ -340,7 +360,7 @@ def test_a_faulty_report_is_left_out(content):
 
 
 def test_a_report_keeps_its_content_without_control_characters():
-    samples = ({3: frozenset({1, 2})}, "f", frozenset({5}), "t", frozenset({7}), "v", 9)
+    samples = ({3: frozenset({1, 2})}, "f", frozenset({5}), "t", frozenset({7}))
     report = Report("a", *samples, "r", {"w": "float32:0"}, {"state": "\x1b[2Jx"})
     assert vars(Report.parse(report.encode())) == vars(report) | {"findings": {"state": "[2Jx"}}
 

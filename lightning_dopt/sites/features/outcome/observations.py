@@ -45,8 +45,6 @@ class Report:
     """The name under which it divides the epochs of these samples, if it does."""
     validation: frozenset[int] = frozenset()
     """The lowest hashes of its validation samples."""
-    validation_name: str = ""
-    validation_size: int = 0
     record: str = ""
     """The hash of the record with which it has ended."""
     state: Mapping[str, str] = field(default_factory=dict)
@@ -78,8 +76,6 @@ class Report:
                 training=_numbers(given["training"]),
                 training_name=str(given["training_name"]),
                 validation=_numbers(given["validation"]),
-                validation_name=str(given["validation_name"]),
-                validation_size=int(given["validation_size"]),
                 record=str(given["record"]),
                 state={name: str(value) for name, value in given["state"].items()},
                 findings={kind: _printable(line) for kind, line in given["findings"].items()},

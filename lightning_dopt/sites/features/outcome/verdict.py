@@ -24,7 +24,7 @@ LEAK, FEWEST_LEAKED = 0.05, 3
 STALLED, LEARNED = 2 / 3, 1 / 3
 """Shares of a machine's first loss: its data were not learned if it ends above the one, and were if it ends below the other."""
 LOCKSTEP = "`dopt host --machines N --lockstep` gives a script the ranks of DDP"
-_SAME_SPLIT = "call seed_everything before random_split, with the same seed and the same order of files on all machines"
+SAME_SPLIT = "call seed_everything before random_split, with the same seed and the same order of files on all machines"
 _NAMED = 3
 
 
@@ -38,6 +38,8 @@ class Verdict:
     """The number of machines that train on this one's batches."""
     leaked: float | None = None
     """The largest share of another machine's validation samples that this one trains on."""
+    leak: str = ""
+    """The line that says so, which ends this machine's training."""
     learning_rate: float | None = None
     """See :attr:`Observations.learning_rate`."""
     unequal: int | None = None
@@ -193,17 +195,11 @@ class Judge:
         if len(leaked) >= FEWEST_LEAKED and len(leaked) / len(foreign) > LEAK + 2 * usual:
             share = len(leaked) / len(other.validation)
             self.verdict.leaked = max(self.verdict.leaked, share)
-            self._find(
-                "validation",
+            self.verdict.leak = (
                 f"machine {mine.name} trains on {share:.0%} of the validation samples of machine {other.name}, so the metrics "
-                f"look too good; {_SAME_SPLIT}",
+                f"look too good; {SAME_SPLIT}"
             )
-        elif not usual and not leaked and _are_two_splits(mine, other):  # augmented samples are not recognized
-            self._find(
-                "validation",
-                f"machines {mine.name} and {other.name} have only some of their validation samples in common, as after two "
-                f"random splits of one data set, so each may train on the other's; {_SAME_SPLIT}",
-            )
+            self._find("validation", self.verdict.leak)
 
     def _judge_losses(self, reports: Sequence[Report]) -> None:
         """Find data that the others have outvoted. With Adam a machine pulls no harder if its own loss is high."""
@@ -242,18 +238,6 @@ class Judge:
                 f"machines {own.name} and {min(differing.values())} end with different values of {names}: the script has "
                 f"computed them on each machine separately; {LOCKSTEP}",
             )
-
-
-def _are_two_splits(one: Report, other: Report) -> bool:
-    """Return whether validation sets of one size have some samples in common, but not most."""
-    if (
-        not one.validation
-        or one.validation_size != other.validation_size
-        or one.validation_name == other.validation_name
-    ):
-        return False
-    common = len(one.validation & other.validation)
-    return 2 <= common < 0.75 * len(one.validation)
 
 
 def _differs(own: str, other: str) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
@@ -14,9 +15,12 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_dopt.engine.equal import digests
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.processes import launcher
 from lightning_dopt.sites.features.outcome.exchange import CheckExchange
 from lightning_dopt.sites.features.outcome.observations import OF_THE_RUN, SHARED_SAMPLES, EpochRead
+from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
 from lightning_dopt.strategies.machine.batches import BatchSums
 from lightning_dopt.strategies.machine.datasets import keyed_hash
 from lightning_dopt.strategies.machine.features.base import Feature
@@ -42,12 +46,15 @@ def _lowest(parts: Iterable[Tensor], count: int) -> Tensor:
 
 
 def find(rounds: SiteRounds, kind: str, line: str) -> None:
-    """Warn of something that makes the run's result doubtful, on all machines if the run checks itself. In any thread."""
+    """Warn all machines of something that makes the run's result doubtful, and stop this one if it is wrong. In any thread."""
     check = rounds.feature(SelfCheck)
     if check is None:
         rank_zero_warn(line)
     elif check.exchange is not None:
         check.exchange.found.setdefault(kind, line)
+        # A gather between steps only reports. A cosine that rises again may be meant, and does so under DDP too.
+        if (kind == "gather" and check.is_in_step) or (kind == "schedule" and line.endswith(LOCKSTEP)):
+            check.fault = line
 
 
 class SelfCheck(Feature):
@@ -55,6 +62,9 @@ class SelfCheck(Feature):
 
     exchange: CheckExchange | None = None
     """On rank 0 only."""
+    is_in_step = False
+    fault = ""
+    """Why this machine trains something else than its script means."""
 
     def __init__(self, rounds: SiteRounds, saved: Mapping[str, Any]) -> None:
         super().__init__(rounds, saved)
@@ -86,6 +96,19 @@ class SelfCheck(Feature):
         assert self.exchange is not None
         self._observe(report=replace(self.exchange.own.report, **values))
 
+    @override
+    def for_ranks(self) -> str:
+        """Return why this machine must not go on, unless the user has allowed it."""
+        assert self.exchange is not None
+        fault = self.fault or self.exchange.verdict.leak or self.rounds.site.rounds.freezing.disagreement
+        return "" if os.environ.get(launcher.ALLOW_CHANGES) else fault
+
+    @override
+    def follow(self, data: str) -> None:
+        """Stop after a sync, which has sent this machine's steps to the run."""
+        if data:
+            raise RefusalError(f"{data}. The run keeps its model; to go on as it is, add --allow_changes before the --")
+
     # ------------------------------------------------------------------ samples
 
     def add_training_batch(self, batch: Any, passes: float, epoch: int) -> None:
@@ -106,7 +129,7 @@ class SelfCheck(Feature):
             validated = _lowest(self._leader.gather(self._samples.validation.take(VALIDATED)), VALIDATED)
             if self.exchange is not None:
                 self._observe(has_validated=True)
-                self._report(validation=frozenset(validated.tolist()), validation_name=name, validation_size=size)
+                self._report(validation=frozenset(validated.tolist()))
         self.collect_samples()
 
     def collect_samples(self) -> None:
@@ -157,9 +180,14 @@ class SelfCheck(Feature):
     @override
     def before_step(self) -> None:
         """Note the learning rate. One that is a tensor would have to be read from its device."""
+        self.is_in_step = True
         rates = [group.get("lr") for optimizer in self.rounds.loop.optimizers[:1] for group in optimizer.param_groups]
         self._last_rate = max((rate for rate in rates if isinstance(rate, float | int)), default=0.0)
         self._highest_rate = max(self._highest_rate, self._last_rate)
+
+    @override
+    def after_step(self) -> None:
+        self.is_in_step = False
 
     @override
     def finished(self) -> None:
@@ -184,7 +212,7 @@ class SelfCheck(Feature):
             if text and state.get(name) == text:
                 state[name] = text + OF_THE_RUN
 
-        async def compare() -> None:
+        async def compare() -> str:
             assert self.exchange is not None
             head = self.rounds.site.head
             awaited = set()
@@ -200,8 +228,9 @@ class SelfCheck(Feature):
                     self._report(first_loss=fmean(self._first_losses), last_loss=fmean(self._last_losses))
                 awaited = {offer.number for offer in head.on_time.values()} - {self.rounds.site.member.number}
             await self.exchange.finish(awaited)
+            return self.for_ranks()
 
-        self.rounds.run(compare)
+        self.follow(self.rounds.run(compare))
 
     @override
     def close(self, was_interrupted: bool) -> None:
