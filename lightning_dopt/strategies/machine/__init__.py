@@ -5,7 +5,7 @@ write weights. Start with ``rounds``, which every loop calls.
 
 ===============  ===========================================================================================
 the rounds       ``rounds``, ``features/``, ``options``, ``validation``, ``accounting`` (ledger and logs)
-joining          ``start``, ``rewound``; ``script`` and ``continuing`` for changes of the script
+joining          ``start``, ``rewound``; ``script``, ``door``, ``held_out`` and ``continuing`` compare scripts
 the ranks        ``leader``, ``tensors``, ``writes``
 the model        ``frozen``, ``assigned``, ``averages``, ``pretrained``, ``traits``, ``constants`` (for export)
 the calendar     ``position``, ``schedules``, ``rates``
@@ -61,16 +61,19 @@ A changed script
 
 A machine is refused if its changes cannot be averaged with the run's. It must have the run's plan, secret and
 ``shared_facts()``, and the same names and shapes of trained weights. The wrappers of ``torch.compile`` and of activation
-checkpointing do not matter. Other differences have these results:
+checkpointing do not matter. A difference in one of these is refused too, unless you give ``--allow_changes``:
 
-| difference | on the machine that began the run | on another machine |
-|---|---|---|
-| the module's ``hparams``, or the optimizer's class and constants | a refusal, unless you give ``--allow_changes`` | a warning |
-| the data module's ``hparams`` | the same | nothing |
-| the module's code, or a learning rate outside ``hparams`` | a warning | a warning |
+* the module's ``hparams``, its activations, dropouts and losses, and the configuration of a model of ``transformers``;
+* the code of your classes in it, apart from paths and the hooks for data;
+* the optimizers, their learning rates, the schedulers and ``gradient_clip_val``;
+* the split of a common data set into ``Subset`` objects, if validation rows would be trained on.
 
-A hyperparameter may differ if its name suggests a path, a batch size, hardware, logging, a secret or the length of training.
-The run stores numbers as they are, texts as keyed hashes, and no paths.
+A hyperparameter may differ if it is a path, equals a setting of each machine's loaders or Trainer, or is an argument that only
+the hooks for data read. Otherwise its name must suggest a machine, as ``client_id`` or ``run_name`` do. The run stores numbers as
+they are, texts as keyed hashes, and no paths. Attributes outside ``hparams`` are not compared.
+
+The machine that began the run may edit its code, but must keep its data module's ``hparams``. Its new script becomes the run's,
+so start it first.
 
 Frozen weights, buffers and moving averages
 -------------------------------------------

@@ -40,13 +40,8 @@ class OwnScript:
         settings = script.describe(loop.module, loop.optimizers, _private.datamodule_of(loop.module), key)
         settings |= door.describe(loop, key)
         settings["training"]["the learning rate"] = " and ".join(map(str, self._rates))
-        launch = os.environ.get(launcher.STARTED)
-        return {
-            "machine": site.options.name,
-            "launch": launch,
-            "settings": settings,
-            "split": self._split.describe(key),
-        }
+        start = {"machine": site.options.name, "launch": os.environ.get(launcher.STARTED)}
+        return {**start, "settings": settings, "split": self._split.describe(key)}
 
     async def compare(self, site: Site, model: Mapping[str, Any], own: Mapping[str, Any]) -> None:
         """Compare a result of :meth:`describe` with the run's script, which the host or its first machine may replace.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from lightning_dopt.checkpoints._private_loops import training_loaders
@@ -38,16 +38,12 @@ def describe(loop: Loop, key: str) -> script.Description:
     }
 
 
-def _settings(title: str, parts: Iterable[Any], limit: float) -> dict[str, str]:
-    """Return the classes of some objects, and for torch's the numbers between 0 and a limit that they were made with."""
-    found: dict[str, set[str]] = {title: set()}
-    for part in parts:
-        found[title].add(type(part).__name__)
-        for name in inspect.signature(type(part)).parameters:
-            value = (
-                vars(part).get(name) if name != "last_epoch" and type(part).__module__.startswith("torch.") else None
-            )
-            if isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < limit:
+def _settings(title: str, parts: list[Any], limit: float) -> dict[str, str]:
+    """Return the classes of some objects, and for torch's the numbers below a limit that they were made with."""
+    found = {title: {type(part).__name__ for part in parts}}
+    for part in (part for part in parts if type(part).__module__.startswith("torch.")):
+        for name in inspect.signature(type(part)).parameters.keys() - {"last_epoch"}:
+            if type(value := vars(part).get(name, "")) in (int, float) and value < limit:
                 found.setdefault(f"{type(part).__name__}({name})", set()).add(f"{value:g}")
     return {name: " and ".join(sorted(values)) or "empty" for name, values in found.items()}
 
@@ -79,7 +75,8 @@ def differences(loop: Loop, run: script.Description, own: script.Description) ->
 def _is_of_machine(loop: Loop, name: str, run: script.Description, own: script.Description) -> bool:
     """Return whether a hyperparameter may differ. Its name decides only where its value and the code do not."""
     here, there = own["hyperparameters"][name], run["hyperparameters"][name]
-    if any(here == text and run.get("machine", {}).get(fact, there) == there for fact, text in own["machine"].items()):
+    facts = run.get("machine", dict.fromkeys(own["machine"], there))
+    if any((here, there) == (text, facts.get(fact)) for fact, text in own["machine"].items()):
         return True
     arguments, read = _names_in_code(loop)
     if name in arguments and not {name, "hparams"} & read:
@@ -99,9 +96,7 @@ def _names_in_code(loop: Loop) -> tuple[set[str], set[str]]:
     nodes = [node for kind in kinds for node in ast.walk(script.tree_of(kind, with_data=False))]
     passed_over = {node.value for node in nodes if _only_keeps_or_opens(node)}  # type: ignore[attr-defined]
     uses = [node for node in nodes if node not in passed_over and not isinstance(getattr(node, "ctx", 0), ast.Store)]
-    read = {
-        str(getattr(node, "id", None) or getattr(node, "attr", None) or getattr(node, "value", "")) for node in uses
-    }
+    read = {str(getattr(node, field, "")) for node in uses for field in ("id", "attr", "value")}
     return {node.arg for node in nodes if isinstance(node, ast.arg)}, read
 
 

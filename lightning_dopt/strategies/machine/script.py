@@ -82,11 +82,15 @@ def is_hidden(text: str) -> bool:
     return text.startswith(_HIDDEN)
 
 
-def learning_rates(optimizers: Sequence[Optimizer]) -> str:
-    """Return the distinct learning rates with which optimizers were made."""
+def rates_of(optimizers: Sequence[Optimizer]) -> list[float]:
+    """Return the distinct learning rates with which optimizers were made, to six digits."""
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-    rates = [float(group.get("initial_lr", group.get("lr")) or 0) for group in groups]
-    return ", ".join(f"{rate:g}" for rate in dict.fromkeys(rates))
+    return list(dict.fromkeys(float(f"{float(group.get('initial_lr', group.get('lr')) or 0):g}") for group in groups))
+
+
+def learning_rates(optimizers: Sequence[Optimizer]) -> str:
+    """Return the same as text."""
+    return ", ".join(f"{rate:g}" for rate in rates_of(optimizers))
 
 
 def of_module(module: nn.Module) -> Description:

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypedDict
 
 import torch.distributed as dist
-from torch.optim import Optimizer
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
@@ -17,7 +16,7 @@ from lightning_dopt.sites.live import SiteWeights
 from lightning_dopt.sites.site import Site
 from lightning_dopt.sites.start import Resumed
 from lightning_dopt.strategies.base.loop import Loop
-from lightning_dopt.strategies.machine import continuing
+from lightning_dopt.strategies.machine import continuing, script
 from lightning_dopt.strategies.machine.first_pass import shared_seed
 from lightning_dopt.strategies.machine.frozen import FrozenWeights
 from lightning_dopt.strategies.machine.held_out import end_common_seed
@@ -56,7 +55,7 @@ class SiteStart:
         self._saved = saved or {}
         self._started_at = started_at
         self.frozen = FrozenWeights(tensors, self._saved)
-        self.rates = self._saved.get("rates") or _learning_rates(loop.optimizers)
+        self.rates = self._saved.get("rates") or sorted(script.rates_of(loop.optimizers))
         self._script = continuing.OwnScript(loop, self.rates, leads=not dist.get_rank())
         self._description: dict[str, Any] = {
             "facts": loop.shared_facts(),
@@ -202,14 +201,3 @@ def _say_joined(site: Site) -> None:
     elif site.ended:
         line += "; the run has ended"
     rank_zero_info(line)
-
-
-def _learning_rates(optimizers: list[Optimizer]) -> list[float]:
-    """Return the distinct learning rates of the optimizers, before any schedule; all sites should have the same."""
-    rates = set()
-    for optimizer in optimizers:
-        for group in optimizer.param_groups:
-            rate = group.get("initial_lr", group.get("lr"))
-            if rate is not None:
-                rates.add(float(f"{float(rate):.6g}"))
-    return sorted(rates)
