@@ -126,7 +126,7 @@ class DataSetNotice:
                 finding = "could not compare the machines' data, so each machine reads all of its own"
             self._say(
                 f"{finding}; whatever their speeds, the mean of their changes takes {shares}, and where the data disagree, "
-                "the larger side counts more than that; --weight changes the shares, and --same_data on all machines "
+                "the larger side can count far more; --weight changes the shares, and --same_data on all machines "
                 "declares that the data are equal"
             )
 
