@@ -155,7 +155,7 @@ def test_sites_resume_from_their_own_disks_and_no_file_has_a_secret(tmp_path: Pa
                 shutil.rmtree(f"{folder}/{FOLDER}")  # the other site still knows
             callback, path = private(), f"{folder}/step=3.ckpt" if savers is saver else f"{folder}/last.ckpt"
             run(callback, data=poisson(), strategy=replicas(), devices=2, max_steps=6, ckpt=path)
-            assert callback.budget.count == 5 + 3
+            assert callback.budget.count == 2 * (5 + 3)  # both ranks draw from all samples
         return states
 
     first, second = on_ranks(job, timeout=200)
