@@ -25,7 +25,7 @@ def most_uses(trainer: Trainer, sampling: Sampling) -> int:
     names, lengths = zip(*of_all_ranks(trainer, (own_name, own_lengths)), strict=True)
     group = [rank for rank, name in enumerate(names) if None in names or name == own_name]
     are_copies = len(group) > 1 and all(lengths[rank] == own_lengths for rank in group)
-    positions = of_all_ranks(trainer, _positions(sampling) if are_copies else None)
+    positions = of_all_ranks(trainer, _positions(sampling) if are_copies else torch.zeros(0))
     are_disjoint = are_copies and torch.cat([positions[rank] for rank in group]).bincount(minlength=1).max() <= 1
     uses = int(largest(trainer, 1 if are_disjoint else len(group)))
     if uses > 1:
