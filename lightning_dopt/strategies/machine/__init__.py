@@ -72,8 +72,8 @@ A hyperparameter may differ if it is a path, equals a setting of each machine's 
 the hooks for data read. Otherwise its name must suggest a machine, as ``client_id`` or ``run_name`` do. The run stores numbers as
 they are, texts as keyed hashes, and no paths. Attributes outside ``hparams`` are not compared.
 
-The machine that began the run may edit its code, but must keep its data module's ``hparams``. Its new script becomes the run's,
-so start it first.
+The machine that began the run is refused only for its ``hparams``, those of its data module, its optimizers' constants and its
+split. Its new script becomes the run's, so start it first.
 
 Frozen weights, buffers and moving averages
 -------------------------------------------

@@ -39,7 +39,7 @@ class OwnScript:
         loop, key = self._loop, site.entry.key
         settings = script.describe(loop.module, loop.optimizers, _private.datamodule_of(loop.module), key)
         settings |= door.describe(loop, key)
-        settings["training"]["the learning rate"] = " and ".join(map(str, self._rates))
+        settings["rates"] = {"learning rate": " and ".join(map(str, self._rates))}
         start = {"machine": site.options.name, "launch": os.environ.get(launcher.STARTED)}
         return {**start, "settings": settings, "split": self._split.describe(key)}
 
@@ -54,20 +54,22 @@ class OwnScript:
         run = json.loads(await source.read_whole(f"{SCRIPTS}/{later[-1]}") or b"") if later else model.get("script")
         if run is None:
             return
-        changes = door.differences(self._loop, run["settings"], own["settings"])
-        if self._split.overlaps(run.get("split", {}), site.entry.key):
-            changes.insert(0, f"the data are split differently, so validation rows would be trained on ({SAME_SPLIT})")
         began_here = run["machine"] == own["machine"]
-        if began_here:
-            changes = list(dict.fromkeys(script.changed_settings(run["settings"], own["settings"]) + changes))
-        if not changes:
+        found = door.differences(self._loop, run["settings"], own["settings"])
+        # The first machine may edit its code and its rate, since that is how the cause of a crash is mended.
+        refused = script.changed_settings(run["settings"], own["settings"]) if began_here else found
+        if self._split.overlaps(run.get("split", {}), site.entry.key):
+            refused.insert(0, f"the data are split differently, so validation rows would be trained on ({SAME_SPLIT})")
+        if not (changes := list(dict.fromkeys(refused + found))):
             return
-        _refuse_or_warn(site, run, own, changes)
+        _refuse_or_warn(site, run, own, changes, is_refused=bool(refused))
         if (began_here or site.entry.hosts) and source is site.client:
             await source.write(f"{SCRIPTS}/{len(later):06}", json.dumps(own).encode())
 
 
-def _refuse_or_warn(site: Site, run: Mapping[str, Any], own: Mapping[str, Any], changes: list[str]) -> None:
+def _refuse_or_warn(
+    site: Site, run: Mapping[str, Any], own: Mapping[str, Any], changes: list[str], is_refused: bool
+) -> None:
     named = ", ".join(changes[:_NAMED])
     if len(changes) > _NAMED:
         named += f", and {len(changes) - _NAMED} more"
@@ -75,13 +77,10 @@ def _refuse_or_warn(site: Site, run: Mapping[str, Any], own: Mapping[str, Any], 
     if run["machine"] == own["machine"]:
         line = f"the script has changed since the run began: {named}; for a new run, use {other_place(site)}"
         advice = f"to continue this one, {allow}"
-        # Edited code is not refused, since that is how the cause of a crash is mended.
-        has_settings = not all(change.startswith(("the code of", "the module has")) for change in changes)
-        is_refused = has_settings and launcher.is_launched() and run["launch"] != own["launch"]
+        is_refused &= launcher.is_launched() and run["launch"] != own["launch"]
     else:
         line = f"machine {own['machine']} runs a different script from {run['machine']}: {named}"
         advice = f"give all machines the same code and configuration, or {allow}"
-        is_refused = True
     if is_refused and not os.environ.get(launcher.ALLOW_CHANGES):
         raise RefusalError(f"{line}; {advice}")
     rank_zero_warn(line)

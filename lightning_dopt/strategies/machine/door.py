@@ -62,14 +62,17 @@ def _of_machine(trainer: Any) -> Iterator[tuple[str, Any]]:
 
 def differences(loop: Loop, run: script.Description, own: script.Description) -> list[str]:
     """Name what this machine would train differently. The run of an earlier release lacks some entries."""
-    labels = {"hyperparameters": "the hyperparameter ", "optimizer": "the ", "training": ""}
+    labels = {"hyperparameters": "the hyperparameter ", "optimizer": "the ", "rates": "the "}
+    # A LightningModule holds the loss and the code that a plain loop has outside its model.
+    if has_same_loop := bool(run.get("machine")) == bool(own["machine"]):
+        labels["training"] = ""
     found = [
         f"{label}{name} {script.difference(own[kind][name], run[kind][name])}"
         for kind, label in labels.items()
         for name in script.differing(run.get(kind, {}), own[kind])
         if kind != "hyperparameters" or not _is_of_machine(loop, name, run, own)
     ]
-    return found + script.changed_code(run.get("classes", {}), own["classes"])
+    return found + script.changed_code(run.get("classes", {}) if has_same_loop else {}, own["classes"])
 
 
 def _is_of_machine(loop: Loop, name: str, run: script.Description, own: script.Description) -> bool:

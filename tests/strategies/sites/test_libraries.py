@@ -37,7 +37,9 @@ def own_split(machine, workers=0):
 
 @slow
 @pytest.mark.parametrize("workers", [0, 1])
-def test_a_leak_is_found_in_batches_without_a_row_for_each_sample(tmp_path, workers):
+def test_a_leak_is_found_in_batches_without_a_row_for_each_sample(tmp_path, workers, monkeypatch):
+    monkeypatch.setenv("DOPT_ALLOW_CHANGES", "1")  # or the machines would stop
+
     def script(machine):
         loaders = own_split(machine, workers)
         trainer = machine.trainer(max_epochs=2)
