@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 
 from lightning_dopt_command.errors import RefusalError
-from lightning_dopt_command.hosted import addresses, findings, host_end
+from lightning_dopt_command.hosted import addresses, host_end
 from lightning_dopt_command.hosted.folder import STARTING, Folder
 from lightning_dopt_command.hosted.launcher import Launcher
 from lightning_dopt_command.hosted.options import HostOptions
@@ -62,9 +63,7 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
         folder.remember(place, hosts=True)
         _invite(service, options, folder, launcher)
         if not options.command:
-            repeating = asyncio.ensure_future(findings.repeat(folder.path, launcher.say))
             await launcher.stopped.wait()
-            repeating.cancel()
             return 0
         async with launcher.connected(place):
             status = await launcher.train(place)
@@ -111,7 +110,9 @@ def _invite(service: server.Host, options: HostOptions, folder: Folder, launcher
     watch = terminal.join(["dopt", "watch", str(folder.typed)])
     launcher.say(f"`{watch}` shows all machines in a browser; on each other machine, run:")
     command = terminal.join(options.command) or "python train.py"
-    print(f"\n  dopt join {public.word} -- {command}\n", flush=True)
+    # Any other output may end in a log that other users can read.
+    word = public.word if os.isatty(1) else "INVITATION"
+    print(f"\n  dopt join {word} -- {command}\n", flush=True)
     if options.address is None:
         advice = addresses.advice(public.host, public.port)
         if advice:

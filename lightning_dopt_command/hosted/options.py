@@ -83,12 +83,12 @@ class _LauncherParser(argparse.ArgumentParser):
         self.add_argument("--restarts", type=int, default=3, metavar="N", help=restarts)
         hung = "kill and restart a command that has hung for so long (default: only say that it hangs)"
         self.add_argument("--kill_hung", type=float, metavar="MINUTES", help=hung)
-        changes = "train although the script differs from that of the stored run, or of another fixed rank"
+        changes = "train although the script differs from the run's, or the self-check would stop it"
         self.add_argument("--allow_changes", action="store_true", help=changes)
         local = "let fits with one of Lightning's own strategies train on this machine alone"
         self.add_argument("--local_fits", action="store_true", help=local)
         weight = (
-            "how much this machine's data count if others have different data (default: its number of devices); "
+            "this machine's weight in the mean of the changes if others have different data (default: its number of devices); "
             "`samples` on all machines says that all data are random parts of one data set"
         )
         self.add_argument("--weight", metavar="NUMBER|samples", help=weight)

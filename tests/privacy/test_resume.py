@@ -68,6 +68,18 @@ def test_steps_after_the_checkpoint_are_counted(journal: str, tmp_path: Path) ->
 
 
 @pytest.mark.slow
+def test_a_checkpoint_without_a_journal_and_without_limits_counts_those_of_the_trainer(tmp_path: Path) -> None:
+    run(private(), data=poisson(), savers=saver(tmp_path), max_steps=7)
+    shutil.rmtree(tmp_path / FOLDER)
+    saved = torch.load(tmp_path / "step=3.ckpt")
+    saved["callbacks"]["DifferentialPrivacy"]["rest"] = None  # as in the first format, and before a fit's first batch
+    torch.save(saved, tmp_path / "step=3.ckpt")
+    callback = private()
+    run(callback, data=poisson(), ckpt=tmp_path / "step=3.ckpt", max_steps=7)
+    assert callback.epsilon == pytest.approx(spent(2.0, poisson().sampler.rate, 7 + 4, 1e-3))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "epochs"), [("continues", 1), ("went on", 2), ("main file alone", 2), ("other batches", 2), ("stock", 2)]
 )
@@ -143,7 +155,7 @@ def test_sites_resume_from_their_own_disks_and_no_file_has_a_secret(tmp_path: Pa
                 shutil.rmtree(f"{folder}/{FOLDER}")  # the other site still knows
             callback, path = private(), f"{folder}/step=3.ckpt" if savers is saver else f"{folder}/last.ckpt"
             run(callback, data=poisson(), strategy=replicas(), devices=2, max_steps=6, ckpt=path)
-            assert callback.budget.count == 5 + 3
+            assert callback.budget.count == 2 * (5 + 3)  # both ranks draw from all samples
         return states
 
     first, second = on_ranks(job, timeout=200)

@@ -1,7 +1,7 @@
 """A hosted run finds by itself what has gone wrong, says so on all machines, and has the figures in its status."""
 
-import asyncio
 import json
+import re
 from functools import partial
 
 import pytest
@@ -17,11 +17,9 @@ from lightning_dopt.sites.features.outcome.observations import Report
 from lightning_dopt.sites.features.untrained import Untrained
 from lightning_dopt.sites.model import read_model
 from lightning_dopt.strategies.machine import samplers
-from lightning_dopt_command.hosted import findings as host_findings
 from lightning_dopt_command.overview.commands import command
 from tests.support.drawn_scripts import Script, linear, rows
 from tests.support.hosted_scripts import findings, hosted
-from tests.support.hosts import until
 
 slow = pytest.mark.slow
 
@@ -57,6 +55,13 @@ def checked(folder, script, **options):
     for outcome in outcomes:
         assert outcome.said.count("warning: machine") == len(status["findings"])
     return status
+
+
+def stopped(folder, script, cause, **options):
+    """Return whether a machine has stopped for this cause, and the run has kept the steps so far."""
+    outcomes = hosted(script, folder, check=False, **options)
+    assert json.loads(command("status", [str(folder / "objects"), "--json"]))["step"] > 0
+    return any(outcome.status == 1 and re.search(f"RefusalError: .*{cause}", outcome.said) for outcome in outcomes)
 
 
 @slow
@@ -105,22 +110,21 @@ def test_equal_batches_are_found(tmp_path, train, found):
     assert checked(tmp_path, partial(fit, train=train, max_epochs=1))["findings"] == found
 
 
-class Noisy(data.Subset):
-    def __getitems__(self, indices):
-        return [(inputs + torch.randn(4), *rest) for inputs, *rest in super().__getitems__(indices)]
-
-
 @slow
-@pytest.mark.parametrize("kind", [data.Subset, Noisy], ids=["as they are", "augmented"])
-def test_training_on_another_machines_validation_samples_is_found(tmp_path, kind):
-    def part(kind, start, stop, number):
-        listing = torch.randperm(192, generator=torch.Generator().manual_seed(number)).tolist()
-        return data.DataLoader(kind(rows(), listing[start:stop]), 16)
+@pytest.mark.parametrize("is_allowed", [False, True])
+def test_training_on_another_machines_validation_samples_stops(tmp_path, is_allowed, monkeypatch):
+    def part(start, stop, number):
+        """These are copies, so only their values tell where they are from."""
+        listing = torch.randperm(192, generator=torch.Generator().manual_seed(number))
+        return data.DataLoader(data.TensorDataset(*rows()[listing[start:stop]]), 16)
 
-    script = partial(fit, train=partial(part, kind, 0, 144), val=partial(part, data.Subset, 144, 192))
-    status = checked(tmp_path, script)
-    assert status["findings"] == ["validation"]
-    assert status["leaked"] == pytest.approx(0.75 * (kind is data.Subset), abs=0.12)
+    script = partial(fit, train=partial(part, 0, 144), val=partial(part, 144, 192))
+    if is_allowed:
+        monkeypatch.setenv("DOPT_ALLOW_CHANGES", "1")
+        status = checked(tmp_path, script)
+        assert (status["findings"], status["leaked"]) == (["validation"], pytest.approx(0.75, abs=0.12))
+    else:
+        assert stopped(tmp_path, script, "of the validation samples")
 
 
 @slow
@@ -158,9 +162,22 @@ def test_a_gather_in_training_names_the_flag_that_gives_all_ranks(tmp_path):
 
 
 @slow
-@pytest.mark.parametrize("schedule", ["given length", "by hand"])
-def test_a_schedule_that_a_late_machine_spoils_is_found(tmp_path, schedule):
-    assert checked(tmp_path, Script(schedule=schedule), late=8)["findings"] == ["schedule"]
+def test_a_gather_in_the_loss_stops(tmp_path):
+    class Gathering(Model):
+        def training_step(self, batch):
+            return super().training_step(batch) * self.all_gather(torch.ones(1)).sum()
+
+    assert stopped(tmp_path, partial(fit, module=Gathering), "all_gather.*--lockstep")
+
+
+@slow
+def test_a_cosine_that_rises_again_is_found(tmp_path):
+    assert checked(tmp_path, Script(schedule="given length"), late=8)["findings"] == ["schedule"]
+
+
+@slow
+def test_a_rate_by_hand_that_a_late_machine_spoils_stops(tmp_path):
+    assert stopped(tmp_path, Script(schedule="by hand"), "learning rate.*--lockstep", late=8)
 
 
 @slow
@@ -265,7 +282,7 @@ class Classifier(LightningModule):
 
 @slow
 @pytest.mark.parametrize("control_variates", [False, True])
-def test_an_outvoted_class_is_named_and_the_advice_helps(tmp_path, control_variates):
+def test_control_variates_keep_a_class_from_being_outvoted(tmp_path, control_variates):
     def script(machine):
         """Only the last of five machines has the last class."""
         seed_everything(0)
@@ -284,8 +301,6 @@ def test_an_outvoted_class_is_named_and_the_advice_helps(tmp_path, control_varia
         assert all(outcome.result > 0.7 and not findings(outcome) for outcome in outcomes)
     else:
         assert outcomes[4].result < 0.2
-        assert all(findings(outcome) == {"unlearned"} for outcome in outcomes)
-        assert "has not learned the data of machine machine4" in outcomes[0].said
 
 
 @slow
@@ -294,7 +309,7 @@ def test_no_text_of_a_hyperparameter_leaves_its_machine_and_each_difference_is_n
         texts = {"credentials": f"made-up-{machine.number}", "pooling_strategy": ["mean", "max"][machine.number]}
         fit(machine, partial(Model, **texts), max_epochs=1)
 
-    _, other = hosted(script, tmp_path)
+    _, other = hosted(script, tmp_path, check=False, late=2)
     assert "credentials" in other.said
     assert "pooling_strategy" in other.said
     assert "made-up-0" not in other.said
@@ -340,27 +355,15 @@ def test_a_faulty_report_is_left_out(content):
 
 
 def test_a_report_keeps_its_content_without_control_characters():
-    samples = ({3: frozenset({1, 2})}, "f", frozenset({5}), "t", frozenset({7}), "v", 9)
+    samples = ({3: frozenset({1, 2})}, "f", frozenset({5}), "t", frozenset({7}))
     report = Report("a", *samples, "r", {"w": "float32:0"}, {"state": "\x1b[2Jx"})
     assert vars(Report.parse(report.encode())) == vars(report) | {"findings": {"state": "[2Jx"}}
 
 
 @slow
-def test_equal_samples_in_another_order_are_named_also_by_a_host_that_only_serves(tmp_path, monkeypatch):
+def test_equal_samples_in_another_order_are_named(tmp_path):
     def train(number):
         tensors = [tensor.flip(0) if number else tensor for tensor in rows().tensors]
         return data.DataLoader(data.TensorDataset(*tensors), 8, shuffle=True)
 
     assert checked(tmp_path, partial(fit, train=train))["findings"] == ["data"]
-    monkeypatch.setattr(host_findings, "LOOK_SECONDS", 0.01)
-    said = []
-
-    async def serve():
-        task = asyncio.ensure_future(host_findings.repeat(tmp_path, said.append))
-        await until(lambda: said or task.done())
-        await asyncio.sleep(0.1)
-        task.cancel()
-
-    asyncio.run(serve())
-    (line,) = said
-    assert "--lockstep" in line

@@ -45,17 +45,12 @@ class Report:
     """The name under which it divides the epochs of these samples, if it does."""
     validation: frozenset[int] = frozenset()
     """The lowest hashes of its validation samples."""
-    validation_name: str = ""
-    validation_size: int = 0
     record: str = ""
     """The hash of the record with which it has ended."""
     state: Mapping[str, str] = field(default_factory=dict)
     """For each entry of its last ``state_dict``, the type and a hash, with a colon between them."""
     findings: Mapping[str, str] = field(default_factory=dict)
     """Its warnings, by their kind."""
-    first_loss: float = 0.0
-    last_loss: float = 0.0
-    """Its training losses at the start and at the end of the run; 0 unless it has seen both."""
     dropped: int = 0
     """Its changes that the model lacks."""
 
@@ -78,13 +73,9 @@ class Report:
                 training=_numbers(given["training"]),
                 training_name=str(given["training_name"]),
                 validation=_numbers(given["validation"]),
-                validation_name=str(given["validation_name"]),
-                validation_size=int(given["validation_size"]),
                 record=str(given["record"]),
                 state={name: str(value) for name, value in given["state"].items()},
                 findings={kind: _printable(line) for kind, line in given["findings"].items()},
-                first_loss=float(given.get("first_loss", 0.0)),
-                last_loss=float(given.get("last_loss", 0.0)),
             )
         except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
             return None

@@ -21,10 +21,8 @@ LEAST_OF_NEW_DATA = 0.7
 MANY_EPOCHS = 10
 LEAK, FEWEST_LEAKED = 0.05, 3
 """The share and the number of another machine's validation samples from which training on them is reported."""
-STALLED, LEARNED = 2 / 3, 1 / 3
-"""Shares of a machine's first loss: its data were not learned if it ends above the one, and were if it ends below the other."""
 LOCKSTEP = "`dopt host --machines N --lockstep` gives a script the ranks of DDP"
-_SAME_SPLIT = "call seed_everything before random_split, with the same seed and the same order of files on all machines"
+SAME_SPLIT = "call seed_everything before random_split, with the same seed and the same order of files on all machines"
 _NAMED = 3
 
 
@@ -38,6 +36,8 @@ class Verdict:
     """The number of machines that train on this one's batches."""
     leaked: float | None = None
     """The largest share of another machine's validation samples that this one trains on."""
+    leak: str = ""
+    """The line that says so, which ends this machine's training."""
     learning_rate: float | None = None
     """See :attr:`Observations.learning_rate`."""
     unequal: int | None = None
@@ -108,7 +108,6 @@ class Judge:
             self._judge_data(own.report, other)
             self._judge_validation(own, other)
         self._judge_state(own.report, others)
-        self._judge_losses([own.report, *others.values()])
         for report in (own.report, *others.values()):
             for kind, line in report.findings.items():
                 self._find(kind, line)
@@ -193,34 +192,11 @@ class Judge:
         if len(leaked) >= FEWEST_LEAKED and len(leaked) / len(foreign) > LEAK + 2 * usual:
             share = len(leaked) / len(other.validation)
             self.verdict.leaked = max(self.verdict.leaked, share)
-            self._find(
-                "validation",
+            self.verdict.leak = (
                 f"machine {mine.name} trains on {share:.0%} of the validation samples of machine {other.name}, so the metrics "
-                f"look too good; {_SAME_SPLIT}",
+                f"look too good; {SAME_SPLIT}"
             )
-        elif not usual and not leaked and _are_two_splits(mine, other):  # augmented samples are not recognized
-            self._find(
-                "validation",
-                f"machines {mine.name} and {other.name} have only some of their validation samples in common, as after two "
-                f"random splits of one data set, so each may train on the other's; {_SAME_SPLIT}",
-            )
-
-    def _judge_losses(self, reports: Sequence[Report]) -> None:
-        """Find data that the others have outvoted. With Adam a machine pulls no harder if its own loss is high."""
-        known = [report for report in reports if report.first_loss > 0 and report.last_loss > 0]
-        stalled = [report for report in known if report.last_loss > STALLED * report.first_loss]
-        learned = [report for report in known if report.last_loss < LEARNED * report.first_loss]
-        if not stalled or not learned:
-            return
-        worst = max(stalled, key=lambda report: report.last_loss)
-        best = min(learned, key=lambda report: report.last_loss)
-        if best.last_loss < LEARNED * worst.last_loss:
-            self._find(
-                "unlearned",
-                f"the model has not learned the data of machine {worst.name}: its training loss went from {worst.first_loss:.3g} "
-                f"to {worst.last_loss:.3g}, while that of machine {best.name} fell to {best.last_loss:.3g}; check its labels, "
-                'train for longer, or use strategy="pooled" or outer=BoundedNesterov(control_variates=True)',
-            )
+            self._find("validation", self.verdict.leak)
 
     def _judge_state(self, own: Report, others: Mapping[int, Report]) -> None:
         compared = [other for other in others.values() if own.record and other.record == own.record]
@@ -242,18 +218,6 @@ class Judge:
                 f"machines {own.name} and {min(differing.values())} end with different values of {names}: the script has "
                 f"computed them on each machine separately; {LOCKSTEP}",
             )
-
-
-def _are_two_splits(one: Report, other: Report) -> bool:
-    """Return whether validation sets of one size have some samples in common, but not most."""
-    if (
-        not one.validation
-        or one.validation_size != other.validation_size
-        or one.validation_name == other.validation_name
-    ):
-        return False
-    common = len(one.validation & other.validation)
-    return 2 <= common < 0.75 * len(one.validation)
 
 
 def _differs(own: str, other: str) -> bool:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import math
-from collections import deque
+import os
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
-from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -14,10 +12,12 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_dopt.engine.equal import digests
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.processes import launcher
 from lightning_dopt.sites.features.outcome.exchange import CheckExchange
 from lightning_dopt.sites.features.outcome.observations import OF_THE_RUN, SHARED_SAMPLES, EpochRead
-from lightning_dopt.strategies.machine.batches import BatchSums
+from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
 from lightning_dopt.strategies.machine.datasets import keyed_hash
 from lightning_dopt.strategies.machine.features.base import Feature
 from lightning_dopt.strategies.machine.loaders import TrainingData
@@ -32,8 +32,6 @@ CHOSEN = 128
 OBSERVED_PASSES = 2.0
 """Passes over its data after which a machine has seen nearly all samples, and hashes no more."""
 KEPT_EPOCHS = 256
-LOSSES = 8
-"""The number of batches over which the first and the last loss are averaged."""
 
 
 def _lowest(parts: Iterable[Tensor], count: int) -> Tensor:
@@ -42,12 +40,15 @@ def _lowest(parts: Iterable[Tensor], count: int) -> Tensor:
 
 
 def find(rounds: SiteRounds, kind: str, line: str) -> None:
-    """Warn of something that makes the run's result doubtful, on all machines if the run checks itself. In any thread."""
+    """Warn all machines of something that makes the run's result doubtful, and stop this one if it is wrong. In any thread."""
     check = rounds.feature(SelfCheck)
     if check is None:
         rank_zero_warn(line)
     elif check.exchange is not None:
         check.exchange.found.setdefault(kind, line)
+        # A gather between steps only reports. A cosine that rises again may be meant, and does so under DDP too.
+        if (kind == "gather" and check.is_in_step) or (kind == "schedule" and line.endswith(LOCKSTEP)):
+            check.fault = line
 
 
 class SelfCheck(Feature):
@@ -55,6 +56,9 @@ class SelfCheck(Feature):
 
     exchange: CheckExchange | None = None
     """On rank 0 only."""
+    is_in_step = False
+    fault = ""
+    """Why this machine trains something else than its script means."""
 
     def __init__(self, rounds: SiteRounds, saved: Mapping[str, Any]) -> None:
         super().__init__(rounds, saved)
@@ -66,15 +70,11 @@ class SelfCheck(Feature):
         self._of_the_run: dict[str, str] = {}
         self._has_validated = False
         self._highest_rate = self._last_rate = 0.0
-        self._first_losses: list[float] = []
-        self._last_losses: deque[float] = deque(maxlen=LOSSES)
-        self._has_seen_start = False
         if rounds.leader.leads:
             self.exchange = CheckExchange(rounds.entry)
 
     @override
     def joined(self) -> None:
-        self._has_seen_start = self.rounds.loop.step == 0
         if self.exchange is not None:
             self._leader.run_alone(self.exchange.start())
 
@@ -85,6 +85,19 @@ class SelfCheck(Feature):
     def _report(self, **values: Any) -> None:
         assert self.exchange is not None
         self._observe(report=replace(self.exchange.own.report, **values))
+
+    @override
+    def for_ranks(self) -> str:
+        """Return why this machine must not go on, unless the user has allowed it."""
+        assert self.exchange is not None
+        fault = self.fault or self.exchange.verdict.leak or self.rounds.site.rounds.freezing.disagreement
+        return "" if os.environ.get(launcher.ALLOW_CHANGES) else fault
+
+    @override
+    def follow(self, data: str) -> None:
+        """Stop after a sync, which has sent this machine's steps to the run."""
+        if data:
+            raise RefusalError(f"{data}. The run keeps its model; to go on as it is, add --allow_changes before the --")
 
     # ------------------------------------------------------------------ samples
 
@@ -106,7 +119,7 @@ class SelfCheck(Feature):
             validated = _lowest(self._leader.gather(self._samples.validation.take(VALIDATED)), VALIDATED)
             if self.exchange is not None:
                 self._observe(has_validated=True)
-                self._report(validation=frozenset(validated.tolist()), validation_name=name, validation_size=size)
+                self._report(validation=frozenset(validated.tolist()))
         self.collect_samples()
 
     def collect_samples(self) -> None:
@@ -144,22 +157,19 @@ class SelfCheck(Feature):
         self._observe(epochs=epochs)
         self._report(read={number: part.read for number, part in epochs.items()}, training_name=data.name or "")
 
-    # ------------------------------------------------------------------ losses, the learning rate and the end
-
-    @override
-    def trained(self, count: float, sums: BatchSums) -> None:
-        """Note the loss. The sync has already waited for the device."""
-        loss = sums.mean_loss()
-        if self._has_seen_start and math.isfinite(loss):
-            losses = self._first_losses if len(self._first_losses) < LOSSES else self._last_losses
-            losses.extend([loss] * sums.losses)
+    # ------------------------------------------------------------------ the learning rate and the end
 
     @override
     def before_step(self) -> None:
         """Note the learning rate. One that is a tensor would have to be read from its device."""
+        self.is_in_step = True
         rates = [group.get("lr") for optimizer in self.rounds.loop.optimizers[:1] for group in optimizer.param_groups]
         self._last_rate = max((rate for rate in rates if isinstance(rate, float | int)), default=0.0)
         self._highest_rate = max(self._highest_rate, self._last_rate)
+
+    @override
+    def after_step(self) -> None:
+        self.is_in_step = False
 
     @override
     def finished(self) -> None:
@@ -184,7 +194,7 @@ class SelfCheck(Feature):
             if text and state.get(name) == text:
                 state[name] = text + OF_THE_RUN
 
-        async def compare() -> None:
+        async def compare() -> str:
             assert self.exchange is not None
             head = self.rounds.site.head
             awaited = set()
@@ -196,12 +206,11 @@ class SelfCheck(Feature):
             # A machine that leaves early has said that its model is not the run's last.
             if head.last:
                 self._report(record=head.digest, state={name: text for name, text in state.items() if text})
-                if len(self._last_losses) == LOSSES:
-                    self._report(first_loss=fmean(self._first_losses), last_loss=fmean(self._last_losses))
                 awaited = {offer.number for offer in head.on_time.values()} - {self.rounds.site.member.number}
             await self.exchange.finish(awaited)
+            return self.for_ranks()
 
-        self.rounds.run(compare)
+        self.follow(self.rounds.run(compare))
 
     @override
     def close(self, was_interrupted: bool) -> None:
