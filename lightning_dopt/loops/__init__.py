@@ -55,7 +55,7 @@ A machine that is slow or joins late skips some step numbers.
   your own and a loader without shuffling ignore that seed, so use the machine's number. Machines compare hashes of their first
   indices and inputs, and warn if they train on the same batches. They cannot recognize a stream that each of them augments
   differently.
-* **Weights of machines.** Different data count as under DDP. Among machines with the same data, a change is weighted by its
+* **Weights of machines.** Different data have fixed shares of the mean. Among machines with the same data, a change is weighted by its
   number of samples. That is the first dimension of the model's first argument. To count tokens, or if the loop never calls the
   model itself, call ``run.count(n)`` for each batch.
 * **Restarts.** A machine that starts again takes the run's model and step. A checkpoint adds its optimizer and its place in the

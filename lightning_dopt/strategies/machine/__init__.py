@@ -47,8 +47,8 @@ Several fits
 ------------
 
 The n-th fit of a command joins the n-th run of its host, also across scripts that a shell starts in turn. So all machines must
-make the same fits in the same order, one at a time. A machine that has missed a fit gets that run's last model, also as its
-``best_model_path``. A higher limit extends only the latest run.
+make the same fits in the same order, one at a time. A machine that has missed a fit gets that run's last model, and its best
+checkpoint if the store has that. A higher limit extends only the latest run.
 
 ``dopt status``, ``watch``, ``stop`` and ``export`` take the latest run, unless you give ``--run N``. After ``dopt stop``, the
 script continues with its next fit.
