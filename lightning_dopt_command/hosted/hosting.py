@@ -7,7 +7,7 @@ import os
 import time
 
 from lightning_dopt_command.errors import RefusalError
-from lightning_dopt_command.hosted import addresses, host_end
+from lightning_dopt_command.hosted import addresses, findings, host_end
 from lightning_dopt_command.hosted.folder import STARTING, Folder
 from lightning_dopt_command.hosted.launcher import Launcher
 from lightning_dopt_command.hosted.options import HostOptions
@@ -63,7 +63,9 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
         folder.remember(place, hosts=True)
         _invite(service, options, folder, launcher)
         if not options.command:
+            repeating = asyncio.ensure_future(findings.repeat(folder.path, launcher.say))
             await launcher.stopped.wait()
+            repeating.cancel()
             return 0
         async with launcher.connected(place):
             status = await launcher.train(place)

@@ -1,5 +1,6 @@
 """A hosted run finds by itself what has gone wrong, says so on all machines, and has the figures in its status."""
 
+import asyncio
 import json
 import re
 from functools import partial
@@ -17,9 +18,11 @@ from lightning_dopt.sites.features.outcome.observations import Report
 from lightning_dopt.sites.features.untrained import Untrained
 from lightning_dopt.sites.model import read_model
 from lightning_dopt.strategies.machine import samplers
+from lightning_dopt_command.hosted import findings as host_findings
 from lightning_dopt_command.overview.commands import command
 from tests.support.drawn_scripts import Script, linear, rows
 from tests.support.hosted_scripts import findings, hosted
+from tests.support.hosts import until
 
 slow = pytest.mark.slow
 
@@ -282,7 +285,7 @@ class Classifier(LightningModule):
 
 @slow
 @pytest.mark.parametrize("control_variates", [False, True])
-def test_control_variates_keep_a_class_from_being_outvoted(tmp_path, control_variates):
+def test_an_outvoted_class_is_named_and_the_advice_helps(tmp_path, control_variates):
     def script(machine):
         """Only the last of five machines has the last class."""
         seed_everything(0)
@@ -301,6 +304,8 @@ def test_control_variates_keep_a_class_from_being_outvoted(tmp_path, control_var
         assert all(outcome.result > 0.7 and not findings(outcome) for outcome in outcomes)
     else:
         assert outcomes[4].result < 0.2
+        assert all(findings(outcome) == {"unlearned"} for outcome in outcomes)
+        assert "has not learned the data of machine machine4" in outcomes[0].said
 
 
 @slow
@@ -361,9 +366,21 @@ def test_a_report_keeps_its_content_without_control_characters():
 
 
 @slow
-def test_equal_samples_in_another_order_are_named(tmp_path):
+def test_equal_samples_in_another_order_are_named_also_by_a_host_that_only_serves(tmp_path, monkeypatch):
     def train(number):
         tensors = [tensor.flip(0) if number else tensor for tensor in rows().tensors]
         return data.DataLoader(data.TensorDataset(*tensors), 8, shuffle=True)
 
     assert checked(tmp_path, partial(fit, train=train))["findings"] == ["data"]
+    monkeypatch.setattr(host_findings, "LOOK_SECONDS", 0.01)
+    said = []
+
+    async def serve():
+        task = asyncio.ensure_future(host_findings.repeat(tmp_path, said.append))
+        await until(lambda: said or task.done())
+        await asyncio.sleep(0.1)
+        task.cancel()
+
+    asyncio.run(serve())
+    (line,) = said
+    assert "--lockstep" in line

@@ -8,7 +8,7 @@ It looks at what has happened, and not at the script, so it also finds causes th
 ``exchange``      writes and reads observations in the background
 ================  ===========================================================================================
 
-Each machine repeats the warnings of the others.
+Each machine repeats the warnings of the others, and so does a host that only serves.
 
 Figures
 -------
@@ -29,9 +29,9 @@ What leaves a machine
 ---------------------
 
 A machine stores short hashes of at most 256 validation samples, of 64 training samples, of its first batches and of its last
-``state_dict``, and hashes of the positions that it has read in its last epochs. The hashes of samples depend on a random key
-of the run. Whoever can read the run has that key, and can test a guess of a sample against them. The first machine also stores the
-positions of its rows, if it has split a data set into subsets. A machine with ``DifferentialPrivacy`` hashes no batches.
+``state_dict``, and hashes of the positions that it has read in its last epochs. It also stores its first and its last training
+loss. The hashes of samples depend on a random key of the run. Whoever can read the run has that key, and can test a guess of a
+sample against them. A machine with ``DifferentialPrivacy`` hashes no batches.
 
 Limits
 ------
@@ -40,6 +40,8 @@ Limits
   among validation data. A loader without a batch sampler is not checked for such copies.
 - Coverage is judged where the machines divide a loader's order, and not under ``--lockstep``. It leaves out epochs in which a
   machine has joined, left or restarted, and fits with ``limit_train_batches``.
+- Losses are compared at the end, between machines that have trained from the first step without a restart. Data that are
+  learned only poorly give no warning, so validate on the data of all machines.
 - The Trainer of transformers gets the checks of coverage and state.
 - The check cannot know the learning rate that you meant. Look at the figure if your own code sets the rate.
 """

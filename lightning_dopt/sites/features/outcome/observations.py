@@ -51,6 +51,9 @@ class Report:
     """For each entry of its last ``state_dict``, the type and a hash, with a colon between them."""
     findings: Mapping[str, str] = field(default_factory=dict)
     """Its warnings, by their kind."""
+    first_loss: float = 0.0
+    last_loss: float = 0.0
+    """Its training losses at the start and at the end of the run; 0 unless it has seen both."""
     dropped: int = 0
     """Its changes that the model lacks."""
 
@@ -76,6 +79,8 @@ class Report:
                 record=str(given["record"]),
                 state={name: str(value) for name, value in given["state"].items()},
                 findings={kind: _printable(line) for kind, line in given["findings"].items()},
+                first_loss=float(given.get("first_loss", 0.0)),
+                last_loss=float(given.get("last_loss", 0.0)),
             )
         except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
             return None

@@ -21,6 +21,8 @@ LEAST_OF_NEW_DATA = 0.7
 MANY_EPOCHS = 10
 LEAK, FEWEST_LEAKED = 0.05, 3
 """The share and the number of another machine's validation samples from which training on them is reported."""
+STALLED, LEARNED = 2 / 3, 1 / 3
+"""Shares of a machine's first loss: its data were not learned if it ends above the one, and were if it ends below the other."""
 LOCKSTEP = "`dopt host --machines N --lockstep` gives a script the ranks of DDP"
 SAME_SPLIT = "call seed_everything before random_split, with the same seed and the same order of files on all machines"
 _NAMED = 3
@@ -108,6 +110,7 @@ class Judge:
             self._judge_data(own.report, other)
             self._judge_validation(own, other)
         self._judge_state(own.report, others)
+        self._judge_losses([own.report, *others.values()])
         for report in (own.report, *others.values()):
             for kind, line in report.findings.items():
                 self._find(kind, line)
@@ -197,6 +200,23 @@ class Judge:
                 f"look too good; {SAME_SPLIT}"
             )
             self._find("validation", self.verdict.leak)
+
+    def _judge_losses(self, reports: Sequence[Report]) -> None:
+        """Find data that the others have outvoted. With Adam a machine pulls no harder if its own loss is high."""
+        known = [report for report in reports if report.first_loss > 0 and report.last_loss > 0]
+        stalled = [report for report in known if report.last_loss > STALLED * report.first_loss]
+        learned = [report for report in known if report.last_loss < LEARNED * report.first_loss]
+        if not stalled or not learned:
+            return
+        worst = max(stalled, key=lambda report: report.last_loss)
+        best = min(learned, key=lambda report: report.last_loss)
+        if best.last_loss < LEARNED * worst.last_loss:
+            self._find(
+                "unlearned",
+                f"the model has not learned the data of machine {worst.name}: its training loss went from {worst.first_loss:.3g} "
+                f"to {worst.last_loss:.3g}, while that of machine {best.name} fell to {best.last_loss:.3g}; check its labels, "
+                'train for longer, or use strategy="pooled" or outer=BoundedNesterov(control_variates=True)',
+            )
 
     def _judge_state(self, own: Report, others: Mapping[int, Report]) -> None:
         compared = [other for other in others.values() if own.record and other.record == own.record]

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import os
+from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
+from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -18,6 +21,7 @@ from lightning_dopt.processes import launcher
 from lightning_dopt.sites.features.outcome.exchange import CheckExchange
 from lightning_dopt.sites.features.outcome.observations import OF_THE_RUN, SHARED_SAMPLES, EpochRead
 from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
+from lightning_dopt.strategies.machine.batches import BatchSums
 from lightning_dopt.strategies.machine.datasets import keyed_hash
 from lightning_dopt.strategies.machine.features.base import Feature
 from lightning_dopt.strategies.machine.loaders import TrainingData
@@ -32,6 +36,8 @@ CHOSEN = 128
 OBSERVED_PASSES = 2.0
 """Passes over its data after which a machine has seen nearly all samples, and hashes no more."""
 KEPT_EPOCHS = 256
+LOSSES = 8
+"""The number of batches over which the first and the last loss are averaged."""
 
 
 def _lowest(parts: Iterable[Tensor], count: int) -> Tensor:
@@ -70,11 +76,15 @@ class SelfCheck(Feature):
         self._of_the_run: dict[str, str] = {}
         self._has_validated = False
         self._highest_rate = self._last_rate = 0.0
+        self._first_losses: list[float] = []
+        self._last_losses: deque[float] = deque(maxlen=LOSSES)
+        self._has_seen_start = False
         if rounds.leader.leads:
             self.exchange = CheckExchange(rounds.entry)
 
     @override
     def joined(self) -> None:
+        self._has_seen_start = self.rounds.loop.step == 0
         if self.exchange is not None:
             self._leader.run_alone(self.exchange.start())
 
@@ -111,8 +121,8 @@ class SelfCheck(Feature):
             self._has_first_samples = True
             self._report(first_samples=first)
 
-    def after_validation(self, name: str, size: int) -> None:
-        """Note the end of a validation on so many samples, with the name of its data. Collective."""
+    def after_validation(self) -> None:
+        """Note the end of a validation. Collective."""
         if not self._has_validated:
             self._has_validated = True
             self._samples.validation.switch(False)
@@ -157,7 +167,15 @@ class SelfCheck(Feature):
         self._observe(epochs=epochs)
         self._report(read={number: part.read for number, part in epochs.items()}, training_name=data.name or "")
 
-    # ------------------------------------------------------------------ the learning rate and the end
+    # ------------------------------------------------------------------ losses, the learning rate and the end
+
+    @override
+    def trained(self, count: float, sums: BatchSums) -> None:
+        """Note the loss. The sync has already waited for the device."""
+        loss = sums.mean_loss()
+        if self._has_seen_start and math.isfinite(loss):
+            losses = self._first_losses if len(self._first_losses) < LOSSES else self._last_losses
+            losses.extend([loss] * sums.losses)
 
     @override
     def before_step(self) -> None:
@@ -206,6 +224,8 @@ class SelfCheck(Feature):
             # A machine that leaves early has said that its model is not the run's last.
             if head.last:
                 self._report(record=head.digest, state={name: text for name, text in state.items() if text})
+                if len(self._last_losses) == LOSSES:
+                    self._report(first_loss=fmean(self._first_losses), last_loss=fmean(self._last_losses))
                 awaited = {offer.number for offer in head.on_time.values()} - {self.rounds.site.member.number}
             await self.exchange.finish(awaited)
             return self.for_ranks()

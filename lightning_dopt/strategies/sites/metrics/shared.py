@@ -8,7 +8,7 @@ from collections.abc import Coroutine
 from contextlib import ExitStack
 from typing import Any
 
-from lightning_dopt.lightning import rank_zero_warn, sized_len
+from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.sites.features.metrics.exchange import LAST_SILENCE, Merge, Merged, Others
 from lightning_dopt.sites.features.metrics.roster import ENDING, Profile
 from lightning_dopt.sites.joining import polled
@@ -124,9 +124,7 @@ class SharedMetrics:
         self._patches.close()
         validation, self._validation = self._validation, None
         if (check := self.rounds.feature(SelfCheck)) is not None:
-            loaders = flattened(self.trainer.val_dataloaders)
-            size = sum(sized_len(getattr(loader, "dataset", None)) or 0 for loader in loaders)
-            check.after_validation(self._data or "", size)
+            check.after_validation()
         if validation is None or not self._leads:
             return
         self.rounds.leader.run_alone(self._end())
