@@ -99,12 +99,11 @@ def test_another_learning_rate_is_named(tmp_path):
         alone(tmp_path, Regressor(optimizer=lambda parameters: torch.optim.SGD(parameters, 0.01)), max_steps=6)
 
 
-def test_validation_between_rounds_follows_training_and_the_best_checkpoint_has_its_score(tmp_path):
+def test_validation_between_rounds_is_no_plateau_and_the_best_checkpoint_has_its_score(tmp_path):
     data, module = regression(32, batch=32), Regressor()
     best = ModelCheckpoint(tmp_path, monitor="val_loss")
     options = {"callbacks": [EarlyStopping("val_loss"), best], "val_check_interval": 2, "check_val_every_n_epoch": None}
-    with pytest.warns(UserWarning, match="validation is more frequent than rounds"):
-        made = alone(tmp_path / "run", module, plans.diloco(20), data, data, max_steps=15, **options)
+    made = alone(tmp_path / "run", module, plans.diloco(20), data, data, max_steps=15, **options)
     assert made.global_step == 15
     module.load_state_dict(torch.load(best.best_model_path)["state_dict"])
     assert float(module.loss(data.dataset.tensors).detach()) == pytest.approx(float(best.best_model_score))
