@@ -13,7 +13,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -208,7 +208,7 @@ class RankReader:
 
         lacking = [other for other, report in reports.items() if not report.is_sound]
         if lacking:
-            spares = self._spares(main, tag, lacking)
+            spares = self._source_files(main, tag, lacking, lacking)
             absent = self._absent_everywhere(main, tag, reports, spares, complete)
             if absent:
                 self.read_again(main)
@@ -234,15 +234,6 @@ class RankReader:
     def read_again(self, main: Main) -> None:
         """Have the contents of the main file again, if :meth:`read_own` has released them. Collective."""
         main.disks.agreed(f"cannot read {main.path}", lambda: _read_again(main), RefusalError)
-
-    def _spares(self, main: Main, tag: str, lacking: list[int]) -> dict[str, str]:
-        """Return the paths of the sound files that this rank could send to the ranks that lack theirs, by rank."""
-        spares = {}
-        for rank in lacking:
-            file = self._spare(main, tag, rank, self.ranks.world_size)
-            if file is not None:
-                spares[str(rank)] = file
-        return spares
 
     def _absent_everywhere(
         self, main: Main, tag: str, reports: dict[int, _FileReport], spares: dict[str, str], complete: bool
@@ -334,7 +325,7 @@ class RankReader:
         disks.with_files(what, have, need, lambda paths: disks.agreed(what, lambda: fill(paths), RefusalError))
         disks.agreed(what, check, RefusalError)
 
-    def _source_files(self, main: Main, tag: str, ranks: set[int], lacking: list[int]) -> dict[str, str]:
+    def _source_files(self, main: Main, tag: str, ranks: Iterable[int], lacking: list[int]) -> dict[str, str]:
         """Return the paths of the files of ``ranks`` that this rank sees, by rank."""
         files = {}
         for rank in ranks:

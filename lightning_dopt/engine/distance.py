@@ -37,9 +37,7 @@ def sketch(vectors: Sequence[Tensor], seed: int, buckets: int = BUCKETS) -> Tens
     return total
 
 
-def sketched_distance(
-    lanes: Sequence[Lane], world: World, seed: int, label: str = "distance"
-) -> Comm[tuple[float, float]]:
+def sketched_distance(lanes: Sequence[Lane], world: World, seed: int) -> Comm[tuple[float, float]]:
     """Estimates of ``sqrt(mean_i ||x_i - mean||^2)`` and of ``||mean||``, the same on all ranks.
 
     One all-reduce of ``BUCKETS + 1`` numbers in double precision, counted as overhead.
@@ -47,7 +45,7 @@ def sketched_distance(
     mine = sketch([lane.live for lane in lanes], seed)
     message = torch.cat([mine, mine.square().sum().view(1)])
     if world.size > 1:
-        message = yield world.all_reduce(message, label, overhead=True)
+        message = yield world.all_reduce(message, "distance", overhead=True)
         message = message / world.size
     squared_norm = float(message[:-1].square().sum())
     mean_square = float(message[-1])

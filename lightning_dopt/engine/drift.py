@@ -46,7 +46,6 @@ class Drift(Carried):
     """
 
     def __init__(self, plan: Plan, world: World, flat: FlatTensors) -> None:
-        self.plan = plan
         self.world = world
         self.flat = flat
         together = world.size > 1 and world.links is None and world.leave_out is None

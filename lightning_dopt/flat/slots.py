@@ -18,21 +18,6 @@ from torch import Tensor
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.layouts import Places, overlapping
 
-__all__ = [
-    "FIRST_BUCKET",
-    "Field",
-    "FlatBuffers",
-    "FlatGradients",
-    "FlatTensors",
-    "Lane",
-    "buckets",
-    "distinct",
-    "gathered",
-    "real",
-    "shaped",
-    "tracker_lane",
-]
-
 P = ParamSpec("P")
 T = TypeVar("T")
 

@@ -46,17 +46,6 @@ def node_weights(lam: Weights) -> Tensor:
     return weights * (len(weights) / weights.sum())
 
 
-def inner(x: Tensor, y: Tensor, lam: Weights) -> float:
-    """Return ``sum_i lambda_i <x_i, y_i>``; ``x`` and ``y`` have one row per rank, shape (n, ...)."""
-    weights = node_weights(lam)
-    return float((weights * (x.double() * y.double()).reshape(len(weights), -1).sum(1)).sum())
-
-
-def norm(x: Tensor, lam: Weights) -> float:
-    """Return ``sqrt(sum_i lambda_i ||x_i||^2)``; ``x`` has one row per rank, shape (n, ...)."""
-    return inner(x, x, lam) ** 0.5
-
-
 def operator_norm(M: Tensor, lam: Weights) -> float:
     """Return the operator norm of ``M`` in the weighted norm: ``||D^1/2 M D^-1/2||_2``."""
     return float(torch.linalg.matrix_norm(_euclidean(M, lam), 2))

@@ -9,7 +9,6 @@ import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.comm import lockstep
 from lightning_dopt.engine.forecast import forecast
-from lightning_dopt.engine.forecast.closed_form import settled
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.strategies.base import method_notices
@@ -74,7 +73,6 @@ def test_ranks_take_them_as_forecast_and_leave_them_when_the_link_falls():
     run = simulation(NEAR, 4).run(44)
     assert rung_of(run) == SHORT == forecast(plans.slow_link(), 4, SHAPES, 44, NEAR, STEP, short_rounds=True).rung
     assert forecast(plans.slow_link(), 4, SHAPES, 44, NEAR, STEP).rung == RUNGS[0]
-    assert settled(plans.slow_link(), 4, SHAPES, NEAR, STEP, shortens=True) == SHORT
     before = [runner.rounds for runner in run.engines[0].runners]
     assert [runner.rounds - 2 for runner in run.run(8).engines[0].runners] == before
     for world in run.worlds:

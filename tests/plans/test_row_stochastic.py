@@ -51,6 +51,16 @@ graphs = pytest.mark.parametrize(("graph", "n"), GRAPHS, ids=lambda v: repr(v)[:
 rules = pytest.mark.parametrize("rule", RULES)
 
 
+def inner(x: Tensor, y: Tensor, lam: space.Weights) -> float:
+    """Return the weighted inner product of two matrices with one row for each rank."""
+    weights = space.node_weights(lam)
+    return float((weights * (x.double() * y.double()).reshape(len(weights), -1).sum(1)).sum())
+
+
+def norm(x: Tensor, lam: space.Weights) -> float:
+    return inner(x, x, lam) ** 0.5
+
+
 def adjoint(M: Tensor, lam) -> Tensor:
     """Return the adjoint of ``M`` in the weighted inner product: ``D^-1 M' D``."""
     weights = space.node_weights(lam)
@@ -145,7 +155,7 @@ def test_detailed_balance(graph: UndirectedGraph, n: int, rule: str) -> None:
         assert (self_adjoint_residual(doubly, shares) > 1e-3) is not uniform
         assert peers.symmetric(n) is peers.doubly_stochastic(n) is uniform
         close(adjoint(w, shares), w)
-        across = space.inner(doubly @ x, y, shares) - space.inner(x, adjoint(doubly, shares) @ y, shares)
+        across = inner(doubly @ x, y, shares) - inner(x, adjoint(doubly, shares) @ y, shares)
         assert abs(across) < 1e-12
 
 
@@ -247,8 +257,8 @@ def test_parts_compare_and_print() -> None:
 def test_norms_are_those_of_the_definitions() -> None:
     lam = tensor([0.4, 0.8, 1.2, 1.6])  # sums to four
     x, m = still(4), NodeWeighted(Star(), [0.25] * 4).matrix(4) + 0.1
-    assert space.norm(x, TENTHS) ** 2 == pytest.approx(float((lam * x.square().sum(1)).sum()))
-    gains = [space.norm(m @ v, TENTHS) / space.norm(v, TENTHS) for v in torch.randn(2000, 4, 1, dtype=torch.float64)]
+    assert norm(x, TENTHS) ** 2 == pytest.approx(float((lam * x.square().sum(1)).sum()))
+    gains = [norm(m @ v, TENTHS) / norm(v, TENTHS) for v in torch.randn(2000, 4, 1, dtype=torch.float64)]
     top = space.operator_norm(m, TENTHS)
     assert max(gains) <= top + 1e-12
     assert max(gains) > 0.98 * top
@@ -281,7 +291,7 @@ def test_doubly_stochastic_mixing_has_a_prefactor() -> None:
     assert 1.05 < prefactor < space.kappa(shares)
     x = worst_start(doubly, shares, t)[:, None]
     apart = mixed(Star(), x, t) - x.mean(0)
-    assert space.norm(apart, shares) / rate**t == pytest.approx(prefactor * space.norm(x, shares), abs=1e-9)
+    assert norm(apart, shares) / rate**t == pytest.approx(prefactor * norm(x, shares), abs=1e-9)
     assert space.operator_norm(doubly - 1 / 16, shares) > rate
     growing = [s for s in range(40) if space.operator_norm(doubly - 1 / 16, random_shares(16, s)) > 1]
     assert growing  # a round that shrinks plain disagreement to 15/16 can enlarge the weighted one
@@ -289,7 +299,7 @@ def test_doubly_stochastic_mixing_has_a_prefactor() -> None:
     peers = NodeWeighted(Star(), shares)
     x = worst_start(peers.matrix(16), shares, t)[:, None]
     apart = mixed(peers, x, t) - tensor(shares) @ x
-    assert space.norm(apart, shares) == pytest.approx(space.weighted_rate(peers.matrix(16), shares) ** t, abs=1e-9)
+    assert norm(apart, shares) == pytest.approx(space.weighted_rate(peers.matrix(16), shares) ** t, abs=1e-9)
 
 
 def test_the_report_has_the_published_rates() -> None:

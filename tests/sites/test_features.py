@@ -1,5 +1,6 @@
 """A feature needs only its hooks and a line in the list."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -25,7 +26,7 @@ class SiteGreetings(SiteFeature):
         self.own_steps, self.steps, self.names = 0, {}, set()
 
     def before_send(self, offer, fragments):
-        return self.with_note(offer, self.own_steps)
+        return replace(offer, notes={**(offer.notes or {}), self.name: self.own_steps})
 
     async def attachments(self, offer, fragments):
         return {self.name: offer.name.encode()}
@@ -37,7 +38,7 @@ class SiteGreetings(SiteFeature):
         return [read(offer) for offer in record.counted]
 
     async def after_record(self, result):
-        self.steps |= {offer.name: self.note_in(offer) for offer in result.record.counted}
+        self.steps |= {offer.name: (offer.notes or {}).get(self.name) for offer in result.record.counted}
 
 
 class Greetings(Feature):

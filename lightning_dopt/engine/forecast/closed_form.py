@@ -29,7 +29,6 @@ from lightning_dopt.sync.ladder import (
     BITS,
     FRAGMENTS,
     RUNGS,
-    UP,
     IntervalTimes,
     Rung,
     best_for_updates,
@@ -37,7 +36,6 @@ from lightning_dopt.sync.ladder import (
     excess,
 )
 from lightning_dopt.sync.schedules import Every
-from lightning_dopt.sync.short_rounds import SHORT, saving
 from lightning_dopt.sync.transport import TwoPhase, choose, sums
 from lightning_dopt.sync.what import Fragment
 from lightning_dopt.topology import Hierarchical, Topology
@@ -128,16 +126,7 @@ def closed_form(
     return ClosedForm(nbytes.max().item(), max(step + waiting, busy))
 
 
-def settled(
-    plan: Plan,
-    n: int,
-    shapes: Shapes,
-    link: Link,
-    step_seconds: float,
-    encoding: float = 0.0,
-    *,
-    shortens: bool = False,
-) -> Rung | None:
+def settled(plan: Plan, n: int, shapes: Shapes, link: Link, step_seconds: float, encoding: float = 0.0) -> Rung | None:
     """Return the best rung that fits a plan with ``fit_link`` behind a steady link; ``None`` where there is no simple formula.
 
     Args:
@@ -147,7 +136,6 @@ def settled(
         link: Speed of the slowest link.
         step_seconds: Seconds of one inner step; with 0 nothing is measured, and the first rung stays.
         encoding: Seconds to form, pack and apply the message of one fragment.
-        shortens: Whether :mod:`~lightning_dopt.sync.short_rounds` may replace that rung.
     """
     if not step_seconds:
         return RUNGS[0]
@@ -169,8 +157,7 @@ def settled(
         phases = slowest_phases[rung.bits]
         times = IntervalTimes(sum(phases) / rung.bits, step_seconds, encoding)
         if excess(rung, times, hops=len(phases)) <= 0.0:
-            is_faster = rung.bits == SHORT.bits and saving(rung, times, len(phases), UP) > 0.0
-            return SHORT if shortens and is_faster else rung
+            return rung
     return rungs[-1]
 
 

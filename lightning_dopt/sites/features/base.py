@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
@@ -25,7 +24,7 @@ class SiteFeature:
     """The half of a feature that runs in the event loop of a site. The hooks stand in the order of their calls."""
 
     name: str
-    """The key of its notes in offers, and of its state in checkpoints."""
+    """The key of its state in checkpoints."""
     site: Site
 
     # ------------------------------------------------------------------ join
@@ -46,7 +45,7 @@ class SiteFeature:
     # ------------------------------------------------------------------ a round
 
     def before_send(self, offer: Offer, fragments: Sequence[FlatFragment]) -> Offer:
-        """Return an offer, perhaps :meth:`with_note`. ``fragments`` is empty if it has no change."""
+        """Return an offer, perhaps with further ``notes``. ``fragments`` is empty if it has no change."""
         return offer
 
     def listener(self, fragment: FlatFragment) -> Listener | None:
@@ -89,16 +88,6 @@ class SiteFeature:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from :meth:`state_dict`."""
-
-    # ------------------------------------------------------------------ notes
-
-    def with_note(self, offer: Offer, note: Any) -> Offer:
-        """Add a small JSON value to an offer. The record repeats it, so that all sites read it."""
-        return replace(offer, notes={**(offer.notes or {}), self.name: note})
-
-    def note_in(self, offer: Offer) -> Any:
-        """Return this feature's note in an offer, if any. A faulty site may have written it."""
-        return (offer.notes or {}).get(self.name)
 
 
 def attachment_key(offer: Offer, name: str) -> str:

@@ -48,7 +48,6 @@ class SiteStart:
     """
 
     def __init__(self, loop: Loop, tensors: SiteTensors, saved: Mapping[str, Any] | None, started_at: float) -> None:
-        self._loop = loop
         self._module = loop.module
         self._step = loop.step
         self._resumes = saved is not None

@@ -11,7 +11,7 @@ from torchmetrics import Metric
 from typing_extensions import override
 
 from lightning_dopt.lightning import Callback, EarlyStopping, LightningModule, Trainer, rank_zero_info
-from lightning_dopt.lightning._private import unwrap_optimizer
+from lightning_dopt.lightning._private import logs_batch, unwrap_optimizer
 from lightning_dopt.strategies.base import log_rows
 from lightning_dopt.strategies.base.losses import validation_loss
 from lightning_dopt.strategies.machine.accounting import BEFORE_FIRST_SYNC
@@ -69,7 +69,7 @@ class RoundsCallback(Callback):
 
     def _watch_sanity_check(self, trainer: Trainer) -> None:
         def note(metric: Metric) -> bool:
-            if not _private.is_between_batches(trainer) and merging.must_stay(trainer, metric):
+            if not logs_batch(trainer) and merging.must_stay(trainer, metric):
                 self._staying = merging.name_of(trainer, metric)
             return False
 

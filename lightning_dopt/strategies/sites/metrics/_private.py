@@ -63,11 +63,6 @@ def loader_index(trainer: Any) -> int | None:
     return trainer._evaluation_loop._results.dataloader_idx
 
 
-def is_between_batches(trainer: Any) -> bool:
-    """Return whether a loader has begun, and not ended."""
-    return trainer._logger_connector._first_loop_iter is not None
-
-
 def logged_in_training(trainer: Any, monitored: set[str]) -> set[str]:
     """Return the names that training logs with ``sync_dist`` or as torchmetrics, or that are monitored."""
     results = trainer.fit_loop.epoch_loop._results

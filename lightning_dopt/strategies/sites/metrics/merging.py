@@ -15,6 +15,7 @@ from lightning_dopt._utils.patch import patched
 from lightning_dopt.checkpoints.resumable_loader import unwrapped
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import CombinedLoader, LightningModule, rank_zero_info, rank_zero_warn
+from lightning_dopt.lightning._private import logs_batch
 from lightning_dopt.sites import trees
 from lightning_dopt.sites.features.metrics.exchange import Merge, Merged, Others
 from lightning_dopt.strategies.base.losses import loss_name, scalar
@@ -155,7 +156,7 @@ class MergedValidation:
     def _merge_states(self, metric: Metric) -> bool:
         """Give a metric the states of all machines, and return whether that was possible. Collective."""
         # Machines have different numbers of batches, so they cannot exchange in each.
-        if _private.is_between_batches(self.trainer):
+        if logs_batch(self.trainer):
             self._computed_early[id(metric)] = metric
             return False
         states = sums.states_of(metric)
