@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -17,31 +18,24 @@ from lightning_dopt.comm.waits import Waiting
 from lightning_dopt.comm.world import Pending
 
 
+@dataclass(eq=False, repr=False)
 class PendingWork(Pending):
     """One or several asynchronous operations of ``torch.distributed`` and their result."""
 
-    def __init__(
-        self,
-        world: PointToPoint,
-        works: list[Any],
-        result: Callable[[], Any],
-        label: str,
-        peers: str,
-        done: float,
-        keep: object = None,
-    ) -> None:
-        self.world = world
-        self.works = works
-        self.result = result
-        self.label = label
-        self.peers = peers
+    world: PointToPoint
+    works: list[Any]
+    result: Callable[[], Any]
+    label: str
+    peers: str
+    done: float
+    """The time on the virtual clock at which the transfer ends."""
+    keep: object = None
+    """Tensors that must stay alive until the transfer ends."""
+
+    def __post_init__(self) -> None:
         # Errors name the step of the send, not that of the wait.
-        self.step = world.step
-        self.done = done
-        """The time on the virtual clock at which the transfer ends."""
-        self.keep = keep
-        """Tensors that must stay alive until the transfer ends."""
-        self.device = _device_of(keep)
+        self.step = self.world.step
+        self.device = _device_of(self.keep)
 
     @override
     def wait(self) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -15,6 +16,7 @@ from lightning_dopt.comm.point_to_point import PointToPoint
 from lightning_dopt.comm.world import Pending
 
 
+@dataclass(eq=False, repr=False)
 class RankZeroCollective(Pending):
     """A collective over the remaining ranks: each sends bytes of any length to rank 0, and all get the same answer.
 
@@ -35,24 +37,16 @@ class RankZeroCollective(Pending):
         SyncError: from :meth:`wait`, rank 0 is lost, or a rank did not answer in time.
     """
 
-    def __init__(
-        self,
-        world: PointToPoint,
-        mine: Tensor,
-        fold: Callable[[int, Tensor], None],
-        answer: Callable[[], Tensor],
-        result: Callable[[Tensor], Any],
-        label: str,
-        tag: int,
-    ) -> None:
-        self.world = world
-        self.mine = mine
-        self.fold = fold
-        self.answer = answer
-        self.result = result
-        self.label = label
-        self.tag = tag
-        self.step = world.step
+    world: PointToPoint
+    mine: Tensor
+    fold: Callable[[int, Tensor], None]
+    answer: Callable[[], Tensor]
+    result: Callable[[Tensor], Any]
+    label: str
+    tag: int
+
+    def __post_init__(self) -> None:
+        self.step = self.world.step
 
     @override
     def wait(self) -> Any:

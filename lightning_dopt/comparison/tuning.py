@@ -9,6 +9,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import BrokenExecutor, Executor, ThreadPoolExecutor, as_completed
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
@@ -121,27 +122,22 @@ def settings_of(grid: Grid) -> list[Setting]:
     return [dict(zip(grid, values, strict=True)) for values in itertools.product(*grid.values())]
 
 
+@dataclass(eq=False, repr=False)
 class _Runner:
     """Fills a sweep with its trials."""
 
-    def __init__(
-        self,
-        run: Callable[..., Iterable[Point]],
-        result: Sweep,
-        records: Mapping[str, Records],
-        progress: bool,
-        executor: Executor | None,
-    ) -> None:
-        self.run = run
-        self.result = result
-        self.records = records
-        self.progress = progress
-        self.settings = {method: settings_of(grid) for method, grid in result.grids.items()}
-        self.later_seeds = result.seeds[len(result.tuning_seeds) :]
+    run: Callable[..., Iterable[Point]]
+    result: Sweep
+    records: Mapping[str, Records]
+    progress: bool
+    executor: Executor | None
+
+    def __post_init__(self) -> None:
+        self.settings = {method: settings_of(grid) for method, grid in self.result.grids.items()}
+        self.later_seeds = self.result.seeds[len(self.result.tuning_seeds) :]
         self.total = sum(
-            len(each) * len(result.tuning_seeds) + len(self.later_seeds) for each in self.settings.values()
+            len(each) * len(self.result.tuning_seeds) + len(self.later_seeds) for each in self.settings.values()
         )
-        self.executor = executor
         self.done = 0
         self.measured = 0
         self.started = time.monotonic()

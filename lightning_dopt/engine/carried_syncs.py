@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor
@@ -19,6 +20,7 @@ from lightning_dopt.engine.sync_runner import SyncRunner, lanes_of, of_parameter
 from lightning_dopt.plan import Plan
 
 
+@dataclass(eq=False, repr=False)
 class CarriedSyncs(Carried):
     """All that lanes keep: anchors, outer optimizers, memories, warm factors, peaks, variates, and messages in flight.
 
@@ -30,41 +32,33 @@ class CarriedSyncs(Carried):
         says: Whether this rank tells the user of a transport that a resumed run keeps.
     """
 
-    def __init__(
-        self,
-        plan: Plan,
-        every: Sequence[SyncRunner],
-        gradients: Sequence[GradientRunner],
-        runners: Sequence[SyncRunner],
-        says: bool,
-    ) -> None:
-        self._plan = plan
-        self._every = every
-        self._gradients = gradients
-        self._runners = runners
-        self._says = says
+    plan: Plan
+    every: Sequence[SyncRunner]
+    gradients: Sequence[GradientRunner]
+    runners: Sequence[SyncRunner]
+    says: bool
 
     @override
     def wait_pending(self) -> Comm[None]:
-        for runner in self._runners:
+        for runner in self.runners:
             yield from runner.wait_pending()
 
     @override
     def save(self, engine_state: dict[str, Any]) -> None:
-        engine_state["resolved"] = resolved.resolved(self._every)
-        engine_state["runners"] = [runner.state_dict() for runner in self._every]
+        engine_state["resolved"] = resolved.resolved(self.every)
+        engine_state["runners"] = [runner.state_dict() for runner in self.every]
 
     @override
     def load(self, engine_state: dict[str, Any]) -> None:
-        resolved.restore(self._plan, self._every, engine_state, self._says)
-        for runner, saved in zip(self._every, engine_state["runners"], strict=True):
+        resolved.restore(self.plan, self.every, engine_state, self.says)
+        for runner, saved in zip(self.every, engine_state["runners"], strict=True):
             runner.load_state_dict(saved)
 
     @property
     def _movable(self) -> list[LaneRunner]:
         # Gossip that overlaps has a message in flight after each update, which needs no state that could move.
-        lanes = lanes_of(of_parameters(self._runners))
-        return [lane for lane in lanes if not self._plan.outer_step or lane.channel.state.memory]
+        lanes = lanes_of(of_parameters(self.runners))
+        return [lane for lane in lanes if not self.plan.outer_step or lane.channel.state.memory]
 
     @property
     def can_move(self) -> bool:
@@ -78,12 +72,12 @@ class CarriedSyncs(Carried):
 
     @override
     def forget_weights(self, names: Collection[str]) -> None:
-        for gradient in self._gradients:
+        for gradient in self.gradients:
             gradient.forget(names)
 
     @override
     def forget_together(self) -> Comm[None]:
-        for runner in self._runners:
+        for runner in self.runners:
             yield from runner.restart()
 
 

@@ -6,6 +6,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from typing import Any
 
 import torch.distributed as dist
@@ -19,6 +20,7 @@ def store_of_run() -> Any:
     return dist.PrefixStore(prefix, contributors.default_store())  # type: ignore[attr-defined, arg-type]
 
 
+@dataclass(eq=False, repr=False)
 class StepAgreement:
     """Agrees with the other ranks on a step.
 
@@ -37,51 +39,43 @@ class StepAgreement:
             are then left out too.
     """
 
-    def __init__(
-        self,
-        store: Any,
-        rank: int,
-        size: int,
-        patience: float,
-        wants_to_stop: Callable[[], bool],
-        key: str = "stop",
-        lost: Callable[[], Collection[int]] | None = None,
-    ) -> None:
-        self._key = key
-        self._lost = lost
-        self._store = store
-        self._rank = rank
-        self._size = size
-        self._patience = patience
-        self._wants_to_stop = wants_to_stop
+    store: Any
+    rank: int
+    size: int
+    patience: float
+    wants_to_stop: Callable[[], bool]
+    key: str = "stop"
+    lost: Callable[[], Collection[int]] | None = None
+
+    def __post_init__(self) -> None:
         self._lock = threading.Lock()
         self._passed = -1
         """The last step after which this rank has asked whether to stop."""
         self.has_offered = False
         self._agreed: int | None = None
-        self.askers = [rank]
+        self.askers = [self.rank]
         """The ranks that have asked to stop, once the step is agreed."""
 
     def begin_again(self) -> None:
         """Prepare a further agreement. All ranks call this after the step that they have agreed on."""
         with self._lock:
-            self._key = f"{self._key}+"
+            self.key = f"{self.key}+"
             self.has_offered = False
             self._agreed = None
 
     def poll(self) -> None:
         """Make this rank's offer once any rank has got the signal."""
-        key = self._key
-        if not self.has_offered and (self._wants_to_stop() or self._store.check([key])):
+        key = self.key
+        if not self.has_offered and (self.wants_to_stop() or self.store.check([key])):
             self._offer(key)
 
     def _offer(self, key: str) -> None:
         with self._lock:
             # The thread may have seen the request of an agreement that has ended since.
-            if not self.has_offered and key == self._key:
+            if not self.has_offered and key == self.key:
                 self.has_offered = True
-                self._store.set(f"{key}/{self._rank}", f"{self._passed + 1} {self._wants_to_stop():d}")
-                self._store.set(key, "")
+                self.store.set(f"{key}/{self.rank}", f"{self._passed + 1} {self.wants_to_stop():d}")
+                self.store.set(key, "")
 
     def is_due(self, steps: int) -> bool:
         """Return whether all ranks stop now, after this number of steps. Call it at least once between any two steps.
@@ -89,8 +83,8 @@ class StepAgreement:
         Raises:
             SyncError: a rank makes no offer.
         """
-        if self._wants_to_stop():
-            self._offer(self._key)
+        if self.wants_to_stop():
+            self._offer(self.key)
         # Without the lock, the thread could offer the very step that this rank is passing.
         with self._lock:
             # Ranks stop only in the first call after a step.
@@ -103,22 +97,22 @@ class StepAgreement:
         return steps >= self._agreed
 
     def _largest_offer(self) -> int:
-        lost = () if self._lost is None else self._lost()
-        keys = {rank: f"{self._key}/{rank}" for rank in range(self._size) if rank not in lost}
+        lost = () if self.lost is None else self.lost()
+        keys = {rank: f"{self.key}/{rank}" for rank in range(self.size) if rank not in lost}
         began = time.monotonic()
-        while not self._store.check(list(keys.values())):  # a blocking read would keep other threads from the store
-            if limits.idle_since(began) <= self._patience:
+        while not self.store.check(list(keys.values())):  # a blocking read would keep other threads from the store
+            if limits.idle_since(began) <= self.patience:
                 time.sleep(0.05)
-            elif self._lost is not None:
-                keys = {rank: key for rank, key in keys.items() if self._store.check([key])}
+            elif self.lost is not None:
+                keys = {rank: key for rank, key in keys.items() if self.store.check([key])}
             else:
                 raise SyncError(
-                    f"rank {self._rank} stops after SIGTERM or for a checkpoint, but other ranks do not answer; nothing is saved"
+                    f"rank {self.rank} stops after SIGTERM or for a checkpoint, but other ranks do not answer; nothing is saved"
                 )
-        offers = {rank: self._store.get(key).split() for rank, key in keys.items()}
+        offers = {rank: self.store.get(key).split() for rank, key in keys.items()}
         self.askers = [rank for rank, (_, asks) in offers.items() if int(asks)]
         largest = max(int(step) for step, _ in offers.values())
-        if self._lost is None:
+        if self.lost is None:
             return largest
         # Ranks may have missed different offers, so the first result counts for all.
-        return int(self._store.compare_set(f"{self._key}/step", "", str(largest)))
+        return int(self.store.compare_set(f"{self.key}/step", "", str(largest)))

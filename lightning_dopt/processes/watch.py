@@ -34,6 +34,7 @@ class _LastRead:
     has_store: bool = True
 
 
+@dataclass(eq=False, repr=False)
 class Watch:
     """Writes notes for other ranks into the store of the process group, and ends this process if another rank has failed.
 
@@ -58,32 +59,22 @@ class Watch:
         waits: Returns the message that this rank waits for, if more than its step is known.
     """
 
-    def __init__(
-        self,
-        store: Any,
-        rank: int,
-        size: int,
-        grace: float = 15.0,
-        poll: float = 1.0,
-        patience: float = 2.0,
-        tolerant: bool = False,
-        linger: float = 3.0,
-        waiting_step: Callable[[], int | None] = lambda: None,
-        waits: Callable[[], Waiting | None] = lambda: None,
-    ) -> None:
-        self.store = store
-        self.rank = rank
-        self.size = size
-        self.tolerant = tolerant
-        self.grace = grace
-        self.poll = poll
+    store: Any
+    rank: int
+    size: int
+    grace: float = 15.0
+    poll: float = 1.0
+    patience: float = 2.0
+    tolerant: bool = False
+    linger: float = 3.0
+    waiting_step: Callable[[], int | None] = lambda: None
+    waits: Callable[[], Waiting | None] = lambda: None
+
+    def __post_init__(self) -> None:
         self._rests: tuple[int, float] | None = None
         """The steps and the start of a block of :meth:`resting`, until its note is written."""
         self._resting_lock = threading.Lock()
-        self.linger = linger
-        self.waiting_step = waiting_step
-        self.waits = waits
-        self._notes = Notes(store, rank, size, patience)
+        self._notes = Notes(self.store, self.rank, self.size, self.patience)
         self._contact: contact.Contact | None = None
         self._lost = ""
         """The rank to which the connection is lost, in words."""

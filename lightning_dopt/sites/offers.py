@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from torch import Tensor
 
@@ -20,6 +20,7 @@ from .member import Member, Messages
 from .snapshots import DOWNLOADS
 
 
+@dataclass(eq=False, repr=False)
 class OfferChecks:
     """Checks each offer of a round once, in a task of its own.
 
@@ -32,22 +33,15 @@ class OfferChecks:
         patience: Seconds for which a damaged offer is read again.
     """
 
-    def __init__(
-        self,
-        member: Member,
-        parent: Record,
-        own: Offer,
-        pieces: Sequence[StoredPiece],
-        messages: Messages,
-        patience: float,
-    ) -> None:
-        self.member = member
-        self.client = member.client
-        self.parent = parent
-        self.own = own
-        self.pieces = pieces
-        self.messages = messages
-        self.patience = patience
+    member: Member
+    parent: Record
+    own: Offer
+    pieces: Sequence[StoredPiece]
+    messages: Messages
+    patience: float
+
+    def __post_init__(self) -> None:
+        self.client = self.member.client
         self.missed_record: Record | None = None
         """The record of the round that the late offers were made for."""
         self._tasks: dict[OfferKey, asyncio.Future[Offer]] = {}
@@ -55,7 +49,7 @@ class OfferChecks:
         self._contents: dict[OfferKey, bytes] = {}
         """The offers that were read whole, for a second check with their pieces."""
         downloads = DOWNLOADS
-        if max(piece.nbytes for piece in pieces) > LARGEST / 2:
+        if max(piece.nbytes for piece in self.pieces) > LARGEST / 2:
             downloads //= 2
         self._downloads = asyncio.Semaphore(downloads)
         # Decoding takes several times the memory of a piece, so pieces are decoded one at a time.
