@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Literal, cast
 
 from lightning_dopt._utils.checks import check_choice, check_float, check_int
@@ -16,6 +17,7 @@ SLOW, DELAYED = 1, 2
 """Bits of the flag byte sent with a message: "you were slow, pause our link"; "I was delayed by other ranks"."""
 
 
+@dataclass(eq=False, repr=False)
 class Links:
     """State of one rank's links to all other ranks.
 
@@ -45,21 +47,15 @@ class Links:
         ValueError: an argument out of range.
     """
 
-    def __init__(
-        self,
-        rank: int,
-        size: int,
-        on_lost_peer: OnLostPeer = "end",
-        patience: float | None = None,
-        rest: int = REST,
-        owner: str = "Links",
-    ) -> None:
-        check_links(owner, on_lost_peer, patience, rest)
-        self.rank = rank
-        self.size = size
-        self.on_lost_peer = on_lost_peer
-        self.patience = patience
-        self.rest = rest
+    rank: int
+    size: int
+    on_lost_peer: OnLostPeer = "end"
+    patience: float | None = None
+    rest: int = REST
+    owner: str = "Links"
+
+    def __post_init__(self) -> None:
+        check_links(self.owner, self.on_lost_peer, self.patience, self.rest)
         self.lost: set[int] = set()
         """The ranks with a lost link to this one."""
         self._paused: dict[int, _Pause] = {}

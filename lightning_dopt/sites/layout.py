@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
@@ -86,6 +86,7 @@ class Round:
         return sum(piece.nbytes for piece in self.pieces)
 
 
+@dataclass(eq=False, repr=False)
 class Layout:
     """The fragments of a model under a plan, and the steps of their rounds.
 
@@ -109,61 +110,52 @@ class Layout:
     wants_rotation = False
     """The value of ``rotates`` for a run that this site starts."""
 
-    def __init__(
-        self,
-        plan: Plan,
-        parameters: Shapes,
-        buffers: Shapes | None = None,
-        dtype: torch.dtype = torch.float32,
-        piece_elements: int | None = None,
-        wide: bool = True,
-        fitted: bool = False,
-        rotates: bool = False,
-        small_means: bool = True,
-    ) -> None:
-        self.plan = plan
-        self.dtype = dtype
-        self.wide = wide
-        self.fitted = fitted
-        self.rotates = rotates
-        self.small_means = small_means
-        self._arguments = plan, parameters, buffers, dtype, piece_elements
-        self.shapes = {name: list(shape) for name, shape in {**parameters, **(buffers or {})}.items()}
-        sizes = {name: math.prod(shape) for name, shape in parameters.items()}
-        chosen = [sync.what.select(sizes) for sync in plan]
+    plan: Plan
+    parameters: Shapes
+    buffers: Shapes | None = None
+    dtype: torch.dtype = torch.float32
+    piece_elements: int | None = None
+    wide: bool = True
+    fitted: bool = False
+    rotates: bool = False
+    small_means: bool = True
+
+    def __post_init__(self) -> None:
+        self.shapes = {name: list(shape) for name, shape in {**self.parameters, **(self.buffers or {})}.items()}
+        sizes = {name: math.prod(shape) for name, shape in self.parameters.items()}
+        chosen = [sync.what.select(sizes) for sync in self.plan]
         _check_partition(sizes, chosen)
         self.fragments: list[FlatFragment] = []
-        for index, (sync, names) in enumerate(zip(plan, chosen, strict=True)):
-            if rotates:
+        for index, (sync, names) in enumerate(zip(self.plan, chosen, strict=True)):
+            if self.rotates:
                 sync = with_rotation(sync)
             if names:
-                shapes = {name: parameters[name] for name in names}
-                self.fragments.append(FlatFragment(sync, shapes, dtype, key(plan.sync_seed(index), 0)))
-        if fitted:
+                shapes = {name: self.parameters[name] for name in names}
+                self.fragments.append(FlatFragment(sync, shapes, self.dtype, key(self.plan.sync_seed(index), 0)))
+        if self.fitted:
             self.fragments = _quarters(self.fragments)
         first = self.fragments[0].sync
         assert isinstance(first.when, Every)
         self.period = first.when.n
         self.delay = first.apply.delay
-        self.robust = any(isinstance(sync.combine, Robust) for sync in plan)
-        if buffers:
+        self.robust = any(isinstance(sync.combine, Robust) for sync in self.plan)
+        if self.buffers:
             sync = Sync(first.when, "buffers", codec=Identity(), combine=first.combine)
-            self.fragments.append(FlatFragment(sync, buffers, dtype, 0, wide))
+            self.fragments.append(FlatFragment(sync, self.buffers, self.dtype, 0, self.wide))
             self.fragments[-1].slot = self.fragments[0].slot
         pieces = 0
         for fragment in self.fragments:
-            fragment.cut(pieces, piece_elements, small_means)
+            fragment.cut(pieces, self.piece_elements, self.small_means)
             pieces += len(fragment.pieces)
         self.first_count = len(self.fragments)
         """The number of fragments that the run has begun with."""
-        self._piece_elements = piece_elements
         self._added: dict[tuple[str, ...], FlatFragment] = {}
 
     def add(self, fragment: FlatFragment) -> FlatFragment:
         """Append a fragment to the rounds from now on. Return it, or the equal one that was removed before."""
         fragment = self._added.setdefault(tuple(fragment.names), fragment)
         if not fragment.pieces:
-            fragment.cut(sum(len(other.pieces) for other in self.fragments), self._piece_elements, self.small_means)
+            fragment.cut(sum(len(other.pieces) for other in self.fragments), self.piece_elements, self.small_means)
         self.fragments.append(fragment)
         return fragment
 
@@ -177,10 +169,9 @@ class Layout:
 
     def with_options(self, **changed: bool) -> Layout:
         """Return the layout of the same tensors with other values of some flags of the constructor."""
-        options = {name: getattr(self, name) for name in _OPTIONS}
-        if options == options | changed:
+        if all(getattr(self, name) == value for name, value in changed.items()):
             return self
-        layout = Layout(*self._arguments, **options | changed)
+        layout = replace(self, **changed)
         layout.sparse_changes = self.sparse_changes
         for fragment in layout.fragments:
             fragment.sender = self.fragments[0].sender

@@ -55,7 +55,9 @@ def refuse_unequal_machines(
     held_out.end_common_seed()
     key = gather(secrets.token_hex(16))[0]
     own = script.describe(module, optimizers, key=key)
-    own["options"] = {name: str(value) for name, value in (*options.items(), *_learning_rates(optimizers))}
+    own["options"] = {name: str(value) for name, value in options.items()}
+    for number, optimizer in enumerate(optimizers, 1):
+        own["options"][f"the learning rate of optimizer {number}"] = script.learning_rates([optimizer])
     own["model"] = script.configurations(module, key)
     descriptions, allowed = zip(*gather((own, bool(os.environ.get(launcher.ALLOW_CHANGES)))), strict=True)
     for rank, other in enumerate(descriptions):
@@ -63,11 +65,6 @@ def refuse_unequal_machines(
             if not is_usual and not any(allowed):
                 raise RefusalError(f"{line}; give all machines the same command, or add --allow_changes before the --")
             rank_zero_warn(line)
-
-
-def _learning_rates(optimizers: Sequence[Optimizer]) -> Iterator[tuple[str, str]]:
-    for number, optimizer in enumerate(optimizers, 1):
-        yield f"the learning rate of optimizer {number}", script.learning_rates([optimizer])
 
 
 def _differences(first: script.Description, other: script.Description, rank: int) -> Iterator[tuple[str, bool]]:

@@ -10,10 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt.engine.equal import digests
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.sites.options import OWNER
-from lightning_dopt.strategies.machine.tensors import SiteTensors, local, whole
+from lightning_dopt.strategies.machine.tensors import SiteTensors, digests_by_name, local, whole
 
 
 class FrozenWeights:
@@ -74,9 +73,7 @@ class FrozenWeights:
             )
 
     def _checksums(self, names: list[str]) -> dict[str, int]:
-        present = self._tensors.present()
-        names = [name for name in names if name in present]
-        return dict(zip(names, digests(local(present[name]) for name in names), strict=True))
+        return digests_by_name(self._tensors.present(), names)
 
     def moved(self) -> set[str]:
         """Return the names of the frozen weights that have changed on this rank since the start."""

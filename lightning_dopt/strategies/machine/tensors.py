@@ -32,6 +32,12 @@ def is_sharded(tensor: Tensor) -> bool:
     return hasattr(tensor, "to_local")
 
 
+def digests_by_name(present: Mapping[str, Tensor], names: Iterable[str]) -> dict[str, int]:
+    """Return digests of this rank's parts of those named tensors that are present."""
+    names = [name for name in names if name in present]
+    return dict(zip(names, digests(local(present[name]) for name in names), strict=True))
+
+
 def is_plain(tensor: Tensor) -> bool:
     """Return whether a tensor is no more than its values. Quantized weights have scales elsewhere."""
     if type(tensor) not in (Tensor, nn.Parameter) and not is_sharded(tensor):

@@ -8,7 +8,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt.engine.equal import digests
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.sites.options import OWNER
 from lightning_dopt.sites.states import UNSTEPPED, State, unstepped_in
@@ -16,7 +15,7 @@ from lightning_dopt.strategies.machine.assigned import AssignedBuffers
 from lightning_dopt.strategies.machine.averages import original_name
 from lightning_dopt.strategies.machine.frozen import FrozenWeights, hash_of
 from lightning_dopt.strategies.machine.leader import Leader
-from lightning_dopt.strategies.machine.tensors import is_plain, is_sharded, local, shape_of, whole
+from lightning_dopt.strategies.machine.tensors import digests_by_name, is_plain, is_sharded, local, shape_of, whole
 from lightning_dopt.strategies.machine.unstepped import SiteUnstepped
 
 
@@ -155,9 +154,7 @@ class ModuleUntrained:
         return names + self._assigned.names
 
     def _checksums_of(self, names: Iterable[str]) -> dict[str, int]:
-        present = self._tensors.with_averages()
-        names = [name for name in names if name in present]
-        return dict(zip(names, digests(local(present[name]) for name in names), strict=True))
+        return digests_by_name(self._tensors.with_averages(), names)
 
     # ------------------------------------------------------------------ averages of callbacks
 
