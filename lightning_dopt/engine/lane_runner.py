@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -64,7 +64,7 @@ class LaneRunner:
         sync: Sync,
         lane: Lane,
         channel: Channel,
-        corrections: list[BoundCorrection],
+        corrections: Sequence[BoundCorrection],
         lr: Callable[[str], float] | None = None,
         storage: Storage = Storage(),  # noqa: B008
         site: World | None = None,

@@ -171,7 +171,7 @@ class Layout:
         """Return the layout of the same tensors with other values of some flags of the constructor."""
         if all(getattr(self, name) == value for name, value in changed.items()):
             return self
-        layout = replace(self, **changed)
+        layout = replace(self, **changed)  # type: ignore[arg-type]
         layout.sparse_changes = self.sparse_changes
         for fragment in layout.fragments:
             fragment.sender = self.fragments[0].sender

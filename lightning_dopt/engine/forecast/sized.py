@@ -284,7 +284,7 @@ class _SizedCodecFitter(_SizedTimes, CodecFitter):
 
 class _SizedBuilder(Builder):
     lane_class = SizedLane
-    machines_class = AllMachines
+    machines_class = AllMachines  # type: ignore[assignment]  # mypy takes the base for a method
 
 
 class _SizedChecks(ParameterChecks):
