@@ -52,15 +52,15 @@ EXTENSIONS = {
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
 CEILINGS = {
-    "core": 44_100,
-    "hosted runs": 16_420,
-    "tools": 12_560,
-    "split models": 10_715,
-    "command": 9_960,
-    "other research": 8_360,
-    "other loops": 2_850,
-    "migrations": 740,
-    "lists of names": 470,
+    "core": 43_669,
+    "hosted runs": 16_632,
+    "tools": 12_606,
+    "split models": 10_702,
+    "command": 9_970,
+    "other research": 8_454,
+    "other loops": 2_940,
+    "migrations": 738,
+    "lists of names": 464,
 }
 """The most lines of code in each part; docstrings and comments are free. To raise one, lower another."""
 ALL_LINES = 106_175
