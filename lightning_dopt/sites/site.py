@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -100,6 +100,7 @@ class Site:
         resumed: Resumed | None = None,
         pretrained: Callable[[], Lookup] = lambda: nothing,
         wanted_since: float = math.inf,
+        admit: Callable[[Mapping[str, Any]], Awaitable[None]] | None = None,
     ) -> dict[str, Any]:
         """Give the live tensors the run's anchors, and move :attr:`step` to the run's. A new run starts from them.
 
@@ -108,6 +109,7 @@ class Site:
             resumed: The checkpoint that this site resumes from.
             pretrained: See :attr:`History.pretrained`.
             wanted_since: The time from which this machine has wanted to train. It does not continue a run that has ended since.
+            admit: Gets the description of the run's model if that fits, and may refuse before this site takes part.
 
         Returns:
             The description of the run's model.
@@ -118,6 +120,8 @@ class Site:
         resumed = resumed or Resumed()
         own = {"frozen": "", "start": resumed.step, "end": self.last_step, "creator": self.entry.token, **(about or {})}
         self.layout, model, hosted = await agreement.agree_on_model(self.entry, self.layout, own, self.features)
+        if admit is not None:
+            await admit(model)
         self.created = model["creator"] == self.entry.token
         self.member = Member(**vars(self.entry), layout=self.layout, start=model["start"])
         self.member.small_bytes = reunion.small_bytes()

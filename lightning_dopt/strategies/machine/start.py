@@ -11,7 +11,6 @@ import torch.distributed as dist
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.processes import launcher
-from lightning_dopt.sites import stored
 from lightning_dopt.sites.live import SiteWeights
 from lightning_dopt.sites.site import Site
 from lightning_dopt.sites.start import Resumed
@@ -85,18 +84,14 @@ class SiteStart:
         is_launched = site.options.folder is not None
         has_later_runs = is_launched and await series.count(site.entry.source) > series.number_of(site.client.store)
         own = self._description["script"] = self._script.describe(site)
-        # Before this site takes part in any round, unless another one creates the run meanwhile.
-        if (earlier := await stored.description(site.entry)) is not None:
-            await self._script.compare(site, earlier, own)
         model = await site.join(
             {"frozen": self.frozen.hash, **self._description},
             Resumed(self._step, self._saved.get("own"), self._saved.get("run")),
             lambda: Pretrained(module).lookup,
             # Later fits may have started from this run's last model, so it stays as it is.
             wanted_since=-math.inf if has_later_runs else self._started_at,
+            admit=lambda run: self._script.compare(site, run, own),
         )
-        if earlier is None:
-            await self._script.compare(site, model, own)
         # A run without a calendar does not know that a loop has ended it early.
         if has_later_runs and site.head.last and not site.head.stopped and not site.counter.has_calendar:
             site.counter.end_here()
