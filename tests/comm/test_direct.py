@@ -31,15 +31,14 @@ def test_sums_reductions_and_plain_data_of_any_length(size):
     on_ranks(job, size)
 
 
-def test_the_waits_of_the_users_own_collectives_count_once():
+def test_nested_waits_count_once_and_the_users_own_collectives_never():
     def job(_):
         outside.begin()
         Gain(Ledger(), 0)
         dist.barrier(async_op=True).wait()
+        dist.all_reduce(torch.ones(1))
         assert outside.tally().waited == 0.0
         began = time.perf_counter()
-        dist.all_reduce(torch.ones(1))
-        assert outside.tally().waited > 0.0
         with outside.waiting(), outside.waiting():
             time.sleep(0.2)
         assert 0.2 < outside.tally().waited < time.perf_counter() - began

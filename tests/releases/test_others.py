@@ -25,7 +25,9 @@ ON_SEVERAL_NODES += [pytest.param(fine_tunes, file, id=f"fine-tunes-{v}") for v,
 ON_SEVERAL_NODES += [pytest.param(removed, removed.FILE, id="removed")]
 BEGINNINGS = json.loads(zipfile.ZipFile(FROZEN / "0.8.0" / "beginnings.zip").read("beginnings.json"))
 """What each rank had at the first batch when 0.8.0 resumed these runs, and the batches that it took."""
-WITH_PRESENT_RULES = {"0.8.0/new_names": (), "0.8.0/fine_tunes": (), "0.8.0/removed": removed.FOUR_BY_ONE}
+LONGER_STEPS = ("four_fast_gossip", "quarters", "far_slow_link")
+"""Adam on four replicas, with an outer step."""
+WITH_PRESENT_RULES = {"0.8.0/new_names": LONGER_STEPS, "0.8.0/fine_tunes": (), "0.8.0/removed": removed.FOUR_BY_ONE}
 """The archives with runs that must end at their stored weights, and the runs in them that need not."""
 BY_PROCESSOR = {"attach_fast_gossip": 2e-4}
 """Wider tolerances. Rounding to few bits enlarges the differences between processors: a release's own code is 9e-5 off."""

@@ -24,8 +24,8 @@ Modules, by their job:
   those that no plan can follow.
 * **Ranks agree** between steps by ``flags``, and on rank 0's clock by ``time_limits``.
 * **The consensus model** is computed by ``consensus`` or taken from ``anchor_model``, and ``weights`` swaps it in.
-* **Metrics and lines** come from ``meter``, ``log_rows``, ``method_notices`` and ``gain``. Callbacks measure with ``measured``,
-  ``losses`` and ``copied``.
+* **Metrics and lines** come from ``meter``, ``log_rows``, ``method_notices``, ``step_samples`` and ``gain``. Callbacks measure
+  with ``measured``, ``losses`` and ``copied``.
 """
 
 from lightning_dopt.strategies.base.driver import PlanDriver
