@@ -87,6 +87,7 @@ class SampleWatch:
         self.validation = SampleHashes(key, is_on=True)
         self.is_private = False
         """Whether the other machines must not learn hashes of these samples."""
+        self.validates = False
         self._batches: list[int] = []
         self._loaders: WeakSet[Any] = WeakSet()
 
@@ -107,6 +108,7 @@ class SampleWatch:
                 self._loaders.add(loader)
             return processed
 
+        self.validates = trainer.enable_validation
         self.is_private = any(getattr(callback, "is_private", False) for callback in trainer.callbacks)
         if not self.is_private:
             wrap(patches, trainer.strategy, "process_dataloader", process)

@@ -51,6 +51,19 @@ def test_a_leak_is_found_in_batches_without_a_row_for_each_sample(tmp_path, work
     assert [findings(outcome) for outcome in hosted(script, tmp_path)] == [{"validation"}] * 2
 
 
+@pytest.mark.parametrize(
+    ("validates", "validation", "leaks"),
+    [(True, None, False), (True, range(8), False), (True, range(100, 108), True), (False, None, True)],
+    ids=["restarted", "the same samples", "other samples", "no validation"],
+)
+def test_a_leak_is_judged_only_once_the_own_validation_samples_are_known(validates, validation, leaks):
+    report = Report("a", validation=frozenset(validation or ()))
+    own = Observations(report, trained=frozenset(range(4)), validates=validates, has_validated=validation is not None)
+    judge = Judge(0)
+    judge.judge(own, {1: Report("b", validation=frozenset(range(8)))})
+    assert bool(judge.verdict.leak) == leaks
+
+
 def test_the_closing_line_claims_nothing_unseen_and_does_not_pass_dropped_changes():
     judge = Judge(0)
     judge.judge(Observations(Report("a"), has_validated=True), {1: Report("b", dropped=2)})

@@ -96,6 +96,7 @@ class Observations:
     """Many more hashes than in :attr:`Report.training`, among which the others' validation samples are sought."""
     learning_rate: float | None = None
     """The last learning rate, as a share of the highest."""
+    validates: bool = False
     has_validated: bool = False
     skipped: int = 0
     """The steps of the run that it has not taken."""

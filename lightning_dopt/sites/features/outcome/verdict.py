@@ -183,7 +183,8 @@ class Judge:
 
     def _judge_validation(self, own: Observations, other: Report) -> None:
         mine = own.report
-        if not other.validation or not own.trained:
+        # After a restart a machine trains before it knows its own validation samples, which would all seem to be foreign.
+        if not other.validation or not own.trained or (own.validates and not own.has_validated):
             return
         self.verdict.leaked = self.verdict.leaked or 0.0
         foreign = other.validation - mine.validation

@@ -128,8 +128,8 @@ class SelfCheck(Feature):
             self._samples.validation.switch(False)
             validated = _lowest(self._leader.gather(self._samples.validation.take(VALIDATED)), VALIDATED)
             if self.exchange is not None:
-                self._observe(has_validated=True)
                 self._report(validation=frozenset(validated.tolist()))
+                self._observe(has_validated=True)  # last, since another thread judges
         self.collect_samples()
 
     def collect_samples(self) -> None:
@@ -137,7 +137,7 @@ class SelfCheck(Feature):
         new = _lowest(self._leader.gather(self._samples.training.take(TRAINED)), TRAINED)
         if self.exchange is not None and len(new):
             trained = sorted(self.exchange.own.trained.union(new.tolist()))[:TRAINED]
-            self._observe(trained=frozenset(trained))
+            self._observe(trained=frozenset(trained), validates=self._samples.validates)
             self._report(training=frozenset(trained[:SHARED_SAMPLES]))
 
     # ------------------------------------------------------------------ epochs
