@@ -5,9 +5,8 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 import lightning_dopt as dopt
-from lightning_dopt.outer import newton_schulz
 from lightning_dopt.outer.isotropic import with_equal_singular_values
-from lightning_dopt.outer.newton_schulz import COEFFICIENTS, ITERATIONS, make_isotropic
+from lightning_dopt.outer.newton_schulz import COEFFICIENTS, ITERATIONS, make_each_isotropic, make_isotropic
 
 
 def by_decomposition(tensor):
@@ -36,10 +35,22 @@ def test_a_batch_of_tensors_equals_the_polynomial_of_their_singular_values():
         torch.testing.assert_close(tensor, other, atol=2e-3, rtol=1e-3)
 
 
-@pytest.mark.parametrize("shape", [(260, 300), (300, 260)])
-def test_so_do_wide_matrices_of_whose_products_one_triangle_is_computed(shape):
-    matrix = torch.randn(shape)
-    torch.testing.assert_close(levelled(matrix), by_decomposition(matrix), atol=2e-3, rtol=1e-3)
+@pytest.mark.parametrize("shape", [(255, 300), (300, 260), (386, 400), (400, 386), (256, 30, 3, 3), (4200, 257)])
+@pytest.mark.parametrize("stacked", [False, True])
+def test_so_does_each_block_of_a_wide_matrix(shape, stacked):
+    tensors = torch.randn(2, *shape) * torch.logspace(0, -1, shape[-1])
+    shares = torch.tensor([1.0, 0.25])
+    side = min(shape[0], tensors[0, 0].numel())
+    expected = []
+    for tensor, share in zip(tensors, shares, strict=True):
+        dim = int(side < shape[0])
+        blocks = tensor.flatten(1).tensor_split(side // 128, dim)
+        expected.append(tensor.lerp(torch.cat(list(map(by_decomposition, blocks)), dim).view(shape), share))
+    if stacked:
+        make_each_isotropic(tensors, shares)
+    else:
+        make_isotropic(tensors.unbind(), shares.unbind())
+    torch.testing.assert_close(tensors, torch.stack(expected), atol=2e-3, rtol=1e-3)
 
 
 def test_with_few_directions_it_is_near_the_mean_of_the_singular_values():
@@ -87,28 +98,17 @@ def test_values_are_refused():
         dopt.Sync(signal="value", isotropic=True)
 
 
-@pytest.mark.parametrize("scale", [0.0, 1e-9, 1e5])
-@pytest.mark.parametrize("decay", [0.0, 1.0, 8.0])
-@pytest.mark.parametrize("shape", [(100, 100), (70, 700)])
-def test_half_precision_gives_nearly_the_same_matrix(shape, decay, scale, monkeypatch):
-    u, s, v = torch.linalg.svd(torch.randn(shape, generator=torch.Generator().manual_seed(0)), full_matrices=False)
-    exact = scale * (u * s * torch.arange(1.0, len(s) + 1) ** -decay) @ v
-    half = exact.clone()
-    make_isotropic([exact])
-    monkeypatch.setattr(newton_schulz, "uses_half", lambda matrix: True)
-    make_isotropic([half])
-    assert (half - exact).norm() <= 0.05 * exact.norm()
-    assert scale == 0.0 or not torch.equal(half, exact)
+def operations_for_each_weight(width):
+    with FlopCounterMode(display=False) as counter:
+        make_isotropic([matrix := torch.empty(4 * width, width, device="meta")])
+    return counter.get_total_flops() / matrix.numel()
 
 
-@pytest.mark.slow
-def test_on_an_accelerator_a_7b_model_needs_at_most_5_percent_of_a_round_by_count():
-    layers = {(32000, 4096): 2, (4096, 4096): 4 * 32, (11008, 4096): 3 * 32}
-    ours = training = 0
-    for shape, count in layers.items():
-        with FlopCounterMode(display=False) as counter:
-            make_isotropic([matrix := torch.empty(shape, device="meta")])
-        assert newton_schulz.uses_half(matrix)
-        ours += count * counter.get_total_flops()
-        training += count * 6 * matrix.numel() * 4096 * 16  # 16 steps of 4,096 tokens
-    assert ours <= 0.05 * 2 * training  # training reaches half of the rate of large products
+def test_a_weight_of_a_wider_model_costs_no_more():
+    assert 0 < operations_for_each_weight(4096) <= operations_for_each_weight(768) <= operations_for_each_weight(128)
+
+
+def test_a_7b_model_needs_at_most_2_percent_of_a_round_by_count():
+    training = 6 * 4096 * 16  # 16 steps of 4,096 tokens
+    float32_is_slower = 12
+    assert float32_is_slower * operations_for_each_weight(4096) <= 0.02 * training
