@@ -170,8 +170,10 @@ class RankStore(RankReader):
             self._background.report(save.tag, ranks.global_rank, f"cannot write {file} on {disks.node}", write)
             return save
         if unfinished:
-            raise_if_failed = _run_and_defer_error(write)
-            return save._replace(agree=lambda: disks.agreed(f"cannot write {file}", raise_if_failed))
+            # Rank 0 then writes the main file while its own goes to the disk.
+            can_stage = self._can_stage(file, storage_options)
+            finish = _staged(state, file, ExitStack()) if can_stage else _run_and_defer_error(write)
+            return save._replace(agree=lambda: disks.agreed(f"cannot write {file}", finish))
         disks.agreed(f"cannot write {file}", write)
         return save
 
@@ -244,13 +246,16 @@ class RankStore(RankReader):
     def _is_searchable(self, path: str) -> bool:
         return whole_files.keeps_everything(self.ranks.checkpoint_io) and whole_files.is_local(path)
 
+    def _can_stage(self, path: str, options: Any) -> bool:
+        """Return whether this is rank 0, and can give a file its name some time after it has written it."""
+        has_usual_plugin = type(self.ranks.checkpoint_io) is whole_files.WholeFiles and options is None
+        return self.ranks.global_rank == 0 and has_usual_plugin and whole_files.is_local(path)
+
     def commit_state(self, save: Save, main: State, write: Callable[[State, Any], None], options: Any) -> None:
         """:meth:`commit` with the contents of the main file, which gets its name when the files of all ranks are complete."""
         background = self._background
         io = whole_files.direct(self.ranks.checkpoint_io)
-        has_usual_plugin = type(self.ranks.checkpoint_io) is whole_files.WholeFiles and options is None
-        can_rename_later = has_usual_plugin and whole_files.is_local(save.path)
-        if save.agree is not None and self.ranks.global_rank == 0 and can_rename_later:
+        if save.agree is not None and self._can_stage(save.path, options):
             self._commit_staged(save, save.agree, main)
             return
 
@@ -268,18 +273,8 @@ class RankStore(RankReader):
     def _commit_staged(self, save: Save, agree: Callable[[], None], main: State) -> None:
         """Write the main file while the other ranks write theirs: on own disks they have more to write than rank 0 had."""
         with ExitStack() as stack:
-
-            def write_under_temporary_name() -> None:
-                stack.enter_context(whole_files.staged(tensors.separated(main), save.path))
-
-            raise_if_failed = _run_and_defer_error(write_under_temporary_name)
+            rename = _staged(tensors.separated(main), save.path, stack)
             agree()
-
-            def rename() -> None:
-                raise_if_failed()
-                # The file gets its name at the end of staged().
-                stack.close()
-
             self.commit(save, rename)
 
     def write_alone(self, main: State, path: Any, write: Callable[[State, Any], None]) -> None:
@@ -383,6 +378,17 @@ def _run_and_defer_error(action: Callable[[], object]) -> Callable[[], None]:
             raise errors.pop()
 
     return raise_if_failed
+
+
+def _staged(state: State, path: str, stack: ExitStack) -> Callable[[], None]:
+    """Write a file now. Return a function that gives it its name, or raises the error of the write."""
+    raise_if_failed = _run_and_defer_error(lambda: stack.enter_context(whole_files.staged(state, path)))
+
+    def rename() -> None:
+        raise_if_failed()
+        stack.close()
+
+    return rename
 
 
 def stamped(state: State, tag: str) -> State:

@@ -10,7 +10,8 @@ import sys
 import tempfile
 import zipfile
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -162,8 +163,10 @@ def replace(path: str | os.PathLike[str], write: Callable[[str], None]) -> None:
         write: Called with the temporary name.
     """
     if is_local(path):
-        with _staged(path, write):
-            return
+        with _replacing(path) as part:
+            write(part)
+            to_disk(part)
+        return
     # A bucket cannot rename, so the file is copied. Until that has succeeded, readers take the part.
     part = f"{path}.part"
     if addresses.surviving(str(path)) == part:
@@ -175,22 +178,24 @@ def replace(path: str | os.PathLike[str], write: Callable[[str], None]) -> None:
         addresses.remove(part)
 
 
-def staged(checkpoint: dict[str, Any], path: str | os.PathLike[str]) -> AbstractContextManager[None]:
-    """Write a local checkpoint under a temporary name now; it replaces ``path`` after the block, unless that raises."""
-    return _staged(path, lambda part: _write(checkpoint, part))
+@contextmanager
+def staged(checkpoint: dict[str, Any], path: str | os.PathLike[str]) -> Iterator[None]:
+    """Write a local checkpoint under a temporary name, and flush it during the block. Unless that raises, it replaces ``path``."""
+    with _replacing(path) as part, ThreadPoolExecutor(1) as pool:
+        _write(checkpoint, part)
+        flush = pool.submit(to_disk, part)
+        yield
+        flush.result()
 
 
 @contextmanager
-def _staged(path: str | os.PathLike[str], write: Callable[[str], None]) -> Iterator[None]:
+def _replacing(path: str | os.PathLike[str]) -> Iterator[str]:
+    """Yield a temporary name. The block must flush the file, or a power cut could leave the final name without contents."""
     target = entry(path)
     folder = os.path.dirname(target)
-    part = f"{target}.part"
     os.makedirs(folder, exist_ok=True)
-    with atomic.replacing(Path(target), Path(part), _replace_or_keep):
-        write(part)
-        # This comes before the rename, or a power cut could leave the name without contents.
-        to_disk(part)
-        yield
+    with atomic.replacing(Path(target), Path(f"{target}.part"), _replace_or_keep) as part:
+        yield str(part)
     to_disk(folder)  # makes the new name durable
 
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import chain, pairwise
+from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -12,6 +15,8 @@ from lightning_dopt.compress._wire import in_tiles
 from lightning_dopt.engine.equal import KnownMeans
 from lightning_dopt.engine.side_stream import functions_of, has_streams
 from lightning_dopt.flat.slots import FlatBuffers, Lane, buckets, real
+
+T = TypeVar("T")
 
 PART_BYTES = 2**24
 """Bytes that one collective of a mean sends. A timeout counts from its start, however well it progresses."""
@@ -94,7 +99,7 @@ class MeanReplica:
             label: Name in the ledger.
             take: Gets each part of a lane with its mean. These means are then not returned.
             lend: Whether a lane that is equal on all ranks is its own mean, without a copy. ``take`` does not get it.
-            average: Replaces the exact mean of a part.
+            average: Replaces the exact mean of a part. It is called one part ahead, so that it can begin to send.
             without: Positions of lanes to leave out.
         """
         device = lanes[0].live.device
@@ -116,14 +121,14 @@ class MeanReplica:
                 if take is None:
                     means.append(lane.live)
                 continue
-            for start, part in _parts(lane, whole=take is None):
+            parts = list(_parts(lane, whole=take is None))
+            begun = one_ahead((average or partial(self._exact, label=label))(part) for _, part in parts)
+            for start, part in parts:
                 if k in known:
                     found = known[k][start : start + part.numel]
                     mean = found.to(part.live.device, part.message_dtype, copy=take is not None or is_equal)
-                elif average is not None:
-                    mean = yield from average(part)
                 else:
-                    mean = yield from self.mean(part.live.to(part.message_dtype, copy=True), label)
+                    mean = yield from next(begun)
                 if not is_equal:
                     _add_squared_distance(squared_distance, part.live, mean)
                 if take is None:
@@ -147,6 +152,9 @@ class MeanReplica:
             means.append((yield from self.mean(own["buffers"].clone(), label)))
         return squared_distance.sqrt(), means
 
+    def _exact(self, part: Lane, label: str) -> Comm[Tensor]:
+        return (yield from self.mean(part.live.to(part.message_dtype, copy=True), label))
+
     def _sum_dtype(self, like: Tensor) -> torch.dtype:
         """Return float64, unless this rank is alone on a device, which may lack that type."""
         if self.world.size == 1 and not like.is_cpu:
@@ -159,6 +167,11 @@ class MeanReplica:
             part = real(parameter.detach())
             value = part.to(torch.promote_types(part.dtype, torch.float32), copy=True).contiguous()
             part.copy_((yield from self.mean(value, "consensus")))
+
+
+def one_ahead(items: Iterable[T]) -> Iterator[T]:
+    """Yield each item once the next has been made. So one message travels while another is packed or unpacked."""
+    return (item for item, _ in pairwise(chain(items, [None])) if item is not None)
 
 
 def _parts(lane: Lane, whole: bool) -> Iterator[tuple[int, Lane]]:

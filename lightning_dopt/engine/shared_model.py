@@ -7,6 +7,7 @@ include these, ranks need to send only their distance from it, for which a few b
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import chain
 from typing import TYPE_CHECKING
 
 import torch
@@ -16,7 +17,8 @@ from lightning_dopt.comm.world import Comm
 from lightning_dopt.compress import QSGD, ErrorFeedback
 from lightning_dopt.compress.quantize import Blockwise
 from lightning_dopt.engine.channel import Channel
-from lightning_dopt.engine.mean import PART_BYTES
+from lightning_dopt.engine.flight import Flight
+from lightning_dopt.engine.mean import PART_BYTES, one_ahead
 from lightning_dopt.engine.phased import make_channel
 from lightning_dopt.engine.sync_runner import anchors_by_name, of_parameters
 from lightning_dopt.flat.slots import Field, Lane
@@ -73,16 +75,21 @@ class CompressedMean:
         return make_channel(self._sync, lane, self.engine.world, self.engine.plan.seed, LABEL)
 
     def __call__(self, part: Lane) -> Comm[Tensor]:
-        """Return the mean of a part of a lane."""
+        """Begin to send a part of a lane, and return the coroutine of its mean."""
         value = part.live.to(part.message_dtype, copy=True)
         if any(field.name not in self.anchors for field in part.fields):
-            return (yield from self.engine.mean.mean(value, "consensus"))
+            return self.engine.mean.mean(value, "consensus")
         self._add_anchors(part, value, -1.0)
-        for message in torch.split(value, PART_BYTES // value.itemsize):
-            flight = self.channel(message).launch(message, self.engine.step, 0)
-            message.copy_((yield from flight.finish()))
-        self._add_anchors(part, value, 1.0)
-        return value
+        messages = torch.split(value, PART_BYTES // value.itemsize)
+        flights = (self.channel(message).launch(message, self.engine.step, 0) for message in messages)
+
+        def finish(first: Flight) -> Comm[Tensor]:
+            for message, flight in zip(messages, one_ahead(chain([first], flights)), strict=True):
+                message.copy_((yield from flight.finish()))
+            self._add_anchors(part, value, 1.0)
+            return value
+
+        return finish(next(flights))
 
     def _add_anchors(self, part: Lane, value: Tensor, sign: float) -> None:
         for field in part.fields:

@@ -10,6 +10,7 @@ from lightning_dopt import plans
 from lightning_dopt.comm import lockstep
 from lightning_dopt.engine import host_memory as memory
 from lightning_dopt.engine import mean, placement, shared_model
+from lightning_dopt.engine.flight import Flight
 
 BILLION = {str(k): torch.empty(250_000_000, dtype=torch.bfloat16, device="meta") for k in range(4)}
 ONE_BIT = plans.slow_link(8, bits=1)
@@ -105,6 +106,37 @@ def test_a_mean_travels_in_parts(monkeypatch):
     monkeypatch.setattr(mean, "PART_BYTES", 1024)
     assert in_parts.distance() == distance
     assert in_parts.worlds[0].ledger.entry("consensus").messages == 8192 * 4 // 1024 + 1
+
+
+@pytest.mark.parametrize(("n", "within"), [(2, 1), (4, 1), (4, 2)])
+def test_the_parts_of_a_compressed_mean_travel_while_others_are_packed(n, within, monkeypatch):
+    def compressed_means():
+        found = [{} for _ in range(n)]
+        lockstep([mean_of(engine, parts) for engine, parts in zip(run.engines, found, strict=True)])
+        return [torch.cat([parts[name] for name in sorted(parts)]) for parts in found]
+
+    def mean_of(engine, parts):
+        def take(part, values):
+            parts.update({field.name: field.of(values).flatten() for field in part.fields})
+
+        average = shared_model.CompressedMean(engine)
+        return engine.mean.consensus(engine.flat.lanes, engine.buffers, "consensus", take, average=average)
+
+    def backward(rank, weights, step):
+        for weight in weights.values():
+            weight.grad = torch.randn_like(weight)
+
+    start = {name: torch.zeros(size) for name, size in {"a": 2048, "b": 8192, "c": 2048}.items()}
+    run = dopt.Simulation(plans.slow_link(16, within=within), n, lambda _: start, backward, torch.optim.SGD).run(2)
+    whole = compressed_means()
+    for module in (mean, shared_model):
+        monkeypatch.setattr(module, "PART_BYTES", 2048 * 4)
+    events = []
+    channel, finish = shared_model.CompressedMean.channel, Flight.finish
+    monkeypatch.setattr(shared_model.CompressedMean, "channel", lambda *args: events.append("sent") or channel(*args))
+    monkeypatch.setattr(Flight, "finish", lambda flight: events.append("awaited") or finish(flight))
+    torch.testing.assert_close(compressed_means(), whole, rtol=0, atol=0)
+    assert events[:3] == ["sent", "sent", "awaited"]
 
 
 @pytest.mark.parametrize(("n", "within"), [(2, 1), (4, 1), (4, 2)])

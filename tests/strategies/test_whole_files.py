@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import os
+from contextlib import nullcontext
 from pathlib import Path
+from threading import Event
 
 import pytest
 import torch
@@ -134,6 +137,30 @@ def test_a_file_gets_its_folder_and_is_on_disk_before_its_name(tmp_path: Path, m
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append((os.fstat(descriptor).st_ino, path.exists())))
     WholeFiles().save_checkpoint({"step": 1}, path)
     assert synced == [(path.stat().st_ino, False), (path.parent.stat().st_ino, True)]
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_the_main_file_is_written_while_the_replica_goes_to_the_disk(tmp_path, monkeypatch, fails):
+    path, flushed, main_is_written = tmp_path / "last.ckpt", [], Event()
+
+    def to_disk(part):
+        if part.endswith(".replica.part"):
+            assert main_is_written.wait(60)
+            if fails:
+                raise OSError(errno.EIO, "bad disk")
+        if part.endswith(".ckpt.part"):
+            main_is_written.set()
+        if part.endswith(".part"):
+            flushed.append(path.exists())
+
+    made = trainer(DiLoCoStrategy(2, outer_momentum=0.5), 1, max_steps=2)
+    made.fit(Regressor(), regression())
+    monkeypatch.setattr(whole_files, "to_disk", to_disk)
+    with pytest.raises(OSError, match="bad disk") if fails else nullcontext():
+        made.save_checkpoint(path)
+    assert flushed == [False] * (2 - fails)
+    assert path.exists() != fails
+    assert not list(tmp_path.rglob("*.part"))
 
 
 def test_at_an_address_a_save_that_fails_keeps_the_only_whole_file(tmp_path: Path) -> None:
