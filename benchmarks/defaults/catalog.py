@@ -43,6 +43,7 @@ BENCHMARKS = {
     "same_loss": Benchmark("benchmarks.same_loss", "same_loss", _WITH_THE_RULE),
     "gossip_risks": Benchmark("benchmarks.same_loss.gossip_risks", "gossip_risks", _WITH_THE_RULE),
     "widths": Benchmark("benchmarks.fine_tuning.widths", "widths", _WITH_THE_RULE),
+    "blocks": Benchmark("benchmarks.fine_tuning.blocks", "blocks", _WITH_THE_RULE),
     "fine_tuning": Benchmark("benchmarks.fine_tuning", "fine_tuning", (*_WITH_THE_RULE, "rounds"), queue=1),
     "same_job": Benchmark("benchmarks.fine_tuning.same_job", "same_job", _WITH_THE_RULE, queue=1),
     "payoff": Benchmark("benchmarks.hosted.payoff", queue=1),

@@ -10,6 +10,7 @@ import torch
 
 import lightning_dopt as dopt
 from lightning_dopt.engine.simulate import Replica
+from lightning_dopt.outer import newton_schulz
 from lightning_dopt.sync import ladder, short_rounds
 from lightning_dopt.sync.ladder import Rung
 
@@ -73,6 +74,7 @@ def take() -> Fingerprint:
         found[name] = repr(getattr(ladder, name))
     for name in ("SAVED_STEPS", "FEWEST_REPLICAS"):
         found[name] = repr(getattr(short_rounds, name))
+    found["BLOCK"] = repr(newton_schulz.BLOCK)
     for case, options in CASES.items():
         for name, distance in distances(**options).items():
             found[f"{case}, {name}"] = round(distance, 4)

@@ -12,17 +12,26 @@ import os
 import subprocess
 import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks import tables
 from benchmarks.stopwatch import cells, report
+from benchmarks.stopwatch.fit import LIMIT
 from benchmarks.stopwatch.jobs import JOBS
 from benchmarks.support import ranks, whole_runs
 
 
 def measure(fit: cells.Fit) -> whole_runs.Result:
-    """Run a fit in processes of its own."""
+    """Run a fit in processes of its own. The limit is the slower of two fits at once, which share caches as two ranks do."""
+    with ThreadPoolExecutor() as pool:
+        results = list(pool.map(_run, [fit] * (2 if fit.method.name == LIMIT else 1)))
+    return max(results, key=lambda result: result["seconds"])
+
+
+def _run(fit: cells.Fit) -> whole_runs.Result:
     command = [sys.executable, "-m", "benchmarks.stopwatch.fit", fit.job, fit.method.name, str(fit.method.setting)]
+    command.append(f"--seed={fit.seed}")
     if fit.is_short:
         command.append(f"--max-steps={cells.SHORT}")
     if fit.link is not None:

@@ -8,6 +8,7 @@ import math
 import time
 from collections import defaultdict
 from pathlib import Path
+from statistics import median
 from typing import Any, NamedTuple
 
 import torch
@@ -22,10 +23,12 @@ import lightning_dopt  # noqa: F401
 from benchmarks.stopwatch.jobs import HELD_OUT, JOBS, Job
 
 ALONE = "one"
-ALONE_WITH_RULE = "one with slow_link"
-"""One machine that takes our outer step too."""
+LIMIT = "limit"
+"""One machine with half of each batch. Two of these at once take the least time that two machines can."""
+KEPT = "slow_link with whole batches"
+"""Each machine keeps the batch of one, so that the same epochs have half the steps."""
 HOOK = "hook"
-ACCUMULATED = "accumulated"
+DDP = "ddp"
 _ONE_BUCKET = 10_000
 """In MiB. With several buckets, the hook's chained collectives can hang over gloo."""
 
@@ -34,8 +37,8 @@ class Method(NamedTuple):
     """A row of the table.
 
     Attributes:
-        name: A strategy, :data:`ALONE_WITH_RULE`, :data:`ALONE`, :data:`HOOK` or :data:`ACCUMULATED`.
-        setting: For the last three: the multiple of the batches, the rank, and the batches of an optimizer step.
+        name: A strategy, :data:`ALONE`, :data:`LIMIT`, :data:`KEPT` or :data:`HOOK`.
+        setting: The rank of the hook, or the batches that DDP accumulates.
     """
 
     name: str
@@ -44,7 +47,12 @@ class Method(NamedTuple):
     @property
     def accumulated(self) -> int:
         """The batches of an optimizer step."""
-        return self.setting if self.name == ACCUMULATED else 1
+        return self.setting if self.name == DDP else 1
+
+    @property
+    def machines(self) -> int:
+        """The machines that talk to each other."""
+        return 1 if self.name in (ALONE, LIMIT) else 2
 
 
 class Module(LightningModule):
@@ -116,26 +124,26 @@ class Stopwatch(Callback):
 def _strategy(method: Method) -> Any:
     if method.name == HOOK:
         return DDPStrategy(bucket_cap_mb=_ONE_BUCKET)
-    return {ALONE: "auto", ALONE_WITH_RULE: "slow_link", ACCUMULATED: "ddp"}.get(method.name, method.name)
+    return {ALONE: "auto", LIMIT: "auto", KEPT: "slow_link"}.get(method.name, method.name)
 
 
-def timed_fit(job: Job, method: Method, folder: Path, max_steps: int = -1) -> dict[str, Any] | None:
+def timed_fit(job: Job, method: Method, seed: int, folder: Path, max_steps: int = -1) -> dict[str, Any] | None:
     """Return the times and the held-out scores on rank 0."""
     data = job.data()
-    seed_everything(1, verbose=False)
+    seed_everything(seed, verbose=False)
     # Adam's best learning rate grows with about the square root of the batch size.
     module = Module(job, job.rate * math.sqrt(method.accumulated))
-    training = DataLoader(data.training, job.batch_size, shuffle=True, collate_fn=list)
-    held_out = DataLoader(data.held_out[:HELD_OUT], 125, collate_fn=list)
-    is_alone = method.name in (ALONE, ALONE_WITH_RULE)
+    batch_size = job.batch_size if method.name in (ALONE, KEPT) else job.batch_size // 2
+    training = DataLoader(data.training, batch_size, shuffle=True, collate_fn=list)
+    held_out = DataLoader(data.held_out[: HELD_OUT : 2 if method.name == LIMIT else 1], 25, collate_fn=list)
     trainer = Trainer(
         accelerator="cpu",
         strategy=_strategy(method),
         devices=1,
-        num_nodes=1 if is_alone else 2,
+        num_nodes=method.machines,
         max_epochs=job.epochs,
         max_steps=max_steps,
-        limit_train_batches=job.batches * (method.setting if is_alone else 1),
+        limit_train_batches=job.batches // 2 if method.name == KEPT else job.batches,
         accumulate_grad_batches=method.accumulated,
         callbacks=[PowerSGD(method.setting)] if method.name == HOOK else [],
         default_root_dir=folder,
@@ -150,6 +158,7 @@ def timed_fit(job: Job, method: Method, folder: Path, max_steps: int = -1) -> di
     times = {"seconds": watch.now, "start": watch.start, "in batches": sum(watch.steps.values())}
     result: dict[str, Any] = {name: round(seconds, 2) for name, seconds in times.items()}
     result["fastest step"] = round(min(watch.steps.values()), 3)
+    result["median step"] = round(median(watch.steps.values()), 3)
     if watch.curve:
         result |= {name: round(float(trainer.callback_metrics[name]), 4) for name in ("loss", "accuracy")}
     return result | {"curve": watch.curve}
@@ -160,11 +169,12 @@ def main() -> None:
     parser.add_argument("job", choices=JOBS)
     parser.add_argument("method")
     parser.add_argument("setting", type=int)
+    parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--max-steps", type=int, default=-1)
     parser.add_argument("--json", type=Path, required=True, help="gets the result; its folder gets the checkpoints")
     given = parser.parse_args()
     method = Method(given.method, given.setting)
-    result = timed_fit(JOBS[given.job], method, given.json.parent, given.max_steps)
+    result = timed_fit(JOBS[given.job], method, given.seed, given.json.parent, given.max_steps)
     if result is not None:
         given.json.write_text(json.dumps(result))
     if torch.distributed.is_initialized():

@@ -1,4 +1,4 @@
-"""The three jobs. A model maps a list of samples to logits and targets."""
+"""The jobs, as they were set up for one machine. A model maps a list of samples to logits and targets."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from benchmarks.second_machine.jobs import cifar
 
 HELD_OUT = 500
 """The most samples of a validation."""
+QUICK = "quick"
 
 
 @dataclass(frozen=True)
@@ -28,39 +29,38 @@ class Job:
         model: Creates the model.
         data: Returns the samples.
         rate: The peak learning rate.
-        batch_size: Samples per machine and batch.
-        batches: Batches per machine and epoch.
+        batch_size: Samples of a step, on all machines together.
+        batches: Steps of an epoch.
         epochs: Each ends with a validation and a checkpoint.
-        is_pretrained: Whether the weights come from a model hub.
     """
 
     title: str
     model: Callable[[], nn.Module]
     data: Callable[[], models.Data]
     rate: float
-    batch_size: int = 32
+    batch_size: int = 64
     batches: int = 40
     epochs: int = 3
-    is_pretrained: bool = True
 
     @property
     def steps(self) -> int:
-        """The batches of a machine in the whole fit."""
+        """The steps of the whole fit."""
         return self.epochs * self.batches
 
 
 class WholeResNet(nn.Module):
-    """ResNet-18 with a new classifier. It sees images at 48 pixels."""
+    """ResNet-18 with a new classifier. It enlarges the images to so many pixels."""
 
-    def __init__(self) -> None:
+    def __init__(self, pixels: int) -> None:
         import timm
 
         super().__init__()
+        self.pixels = pixels
         self.model = timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=10)
 
     def forward(self, samples: list[tuple[Tensor, Tensor]]) -> models.Prediction:
         pixels, labels = map(torch.stack, zip(*samples, strict=True))
-        return self.model(functional.interpolate(pixels, size=48, mode="bilinear")), labels
+        return self.model(functional.interpolate(pixels, size=self.pixels, mode="bilinear")), labels
 
 
 @functools.cache
@@ -70,16 +70,16 @@ def _images() -> models.Data:
 
 
 JOBS = {
-    "resnet": Job("ResNet-18 on CIFAR-10", WholeResNet, _images, 1e-3),
+    "resnet": Job("ResNet-18 on CIFAR-10", functools.partial(WholeResNet, 80), _images, 1e-3),
     "minilm": Job(
         "MiniLM-L6 on TREC",
         functools.partial(models.WholeClassifier, "trec", MINILM),
         functools.partial(models.questions, "trec", MINILM),
         5e-5,
-        batch_size=16,
         batches=32,
     ),
     "llama": Job(
-        "a new Llama on Shakespeare", functools.partial(models.llama, 384), models.letters, 1e-3, is_pretrained=False
+        "a new Llama on Shakespeare", functools.partial(models.llama, 384), models.letters, 1e-3, 160, batches=100
     ),
+    QUICK: Job("the ResNet with quick steps", functools.partial(WholeResNet, 48), _images, 1e-3),
 }

@@ -3,54 +3,85 @@
 from __future__ import annotations
 
 from functools import partial
+from statistics import median
 from typing import Any
 
 from benchmarks import tables
 from benchmarks.stopwatch import cells
-from benchmarks.stopwatch.cells import ADVISED, DDP, LINKS, Cell
-from benchmarks.stopwatch.fit import ACCUMULATED, ALONE, ALONE_WITH_RULE, HOOK, Method
-from benchmarks.stopwatch.jobs import JOBS
+from benchmarks.stopwatch.cells import ADVISED, LINKS, OURS, SLOW, Link
+from benchmarks.stopwatch.fit import ALONE, DDP, HOOK, KEPT, LIMIT, Method
+from benchmarks.stopwatch.jobs import JOBS, QUICK
 
 COMMAND = "python -m benchmarks.stopwatch"
-HARDWARE = "two emulated machines, each with one core of an AMD EPYC (Zen 5)"
+HARDWARE = "two emulated machines, each with one core of an AMD EPYC"
 IMAGE = tables.DOCS / "images" / "stopwatch.png"
-_ALONE = {
-    "one machine, as many steps": Method(ALONE),
-    'one machine with `"slow_link"`, as many steps': Method(ALONE_WITH_RULE),
-    "one machine, as many samples": Method(ALONE, 2),
-}
+MAIN_JOBS = [job for job in JOBS if job != QUICK]
+_MISSING = "not measured"
 
 
-def rows(job: str) -> dict[str, Method]:
-    """Return the methods on two machines, by their titles."""
-    accumulated = cells.best(job, ACCUMULATED)
-    hook = cells.best(job, HOOK)
-    baselines = {
-        "DDP": DDP,
-        f"DDP, accumulating {accumulated.setting} batches": accumulated,
-        f"DDP with the PowerSGD hook of rank {hook.setting}": hook,
+def _text(job: str, method: Method, link: Link) -> str:
+    """Return the medians of the seconds, the held-out loss and the accuracy."""
+    results = cells.results(job, method, link).values()
+    if not results:
+        return _MISSING
+    seconds, loss, accuracy = (median(each[figure] for each in results) for figure in ("seconds", "loss", "accuracy"))
+    return f"{seconds:.0f} s ({loss:.2f}, {accuracy:.0f} %)"
+
+
+def _seeds(job: str, method: Method = OURS) -> int:
+    return len(cells.results(job, method, SLOW))
+
+
+def _compared(job: str) -> dict[str, Method]:
+    return {
+        "one machine": Method(ALONE),
+        "two, with torch's PowerSGD hook": cells.best(job, HOOK),
+        'two, with `"slow_link"`': OURS,
     }
-    return baselines | {f'`"{name}"`': Method(name) for name in ADVISED}
 
 
-def _text(cell: Cell | None) -> str:
-    if cell is None:
-        return "not measured"
-    return f"{cell.seconds:.0f} s ({cell.loss:.2f}, {cell.accuracy:.0f} %)"
+def headline() -> tables.Table:
+    """The three jobs on one machine, and on two behind the slow link."""
+    rows = [[title, *(_text(job, _compared(job)[title], SLOW) for job in MAIN_JOBS)] for title in _compared(QUICK)]
+    columns = [str(SLOW), *(JOBS[job].title for job in MAIN_JOBS)]
+    return tables.Table(columns, rows, COMMAND, HARDWARE, "medians of up to three seeds")
+
+
+def ratios() -> tables.Table:
+    """``slow_link`` behind the slow link, against one machine, the limit and the hook."""
+    rows = []
+    for job in JOBS:
+        step = median(result["median step"] for result in cells.results(job, Method(LIMIT), SLOW).values())
+        figures = [
+            cells.ratio(job, "seconds", Method(ALONE), OURS),
+            cells.ratio(job, "seconds", cells.best(job, HOOK), OURS),
+            cells.ratio(job, "seconds", OURS, Method(LIMIT)),
+            cells.ratio(job, "loss", OURS, Method(ALONE)),
+        ]
+        texts = [_MISSING if figure is None else f"{figure:.2f}" for figure in figures]
+        rows.append([JOBS[job].title, _seeds(job), f"{step:.2f} s", *texts])
+    columns = ["job", "seeds", "a step computes for", "speed against one machine", "speed against the hook"]
+    columns += ["time against the limit", "loss against one machine"]
+    return tables.Table(columns, rows, COMMAND, HARDWARE, "medians over the seeds that both sides have")
 
 
 def times(job: str) -> tables.Table:
-    """The seconds, the held-out loss and the accuracy of each method on each link."""
-    body: list[list[object]] = []
-    for title, method in _ALONE.items():
-        body.append([title, *[_text(cells.cell(job, method, None))] * len(LINKS)])
-    for title, method in rows(job).items():
-        body.append([title, *(_text(cells.cell(job, method, link)) for link in LINKS)])
-    spread = "one run each"
-    if any(fit.run > 1 and fit.result for fit in cells.fits(job)):
-        spread = "medians of three runs for `slow_link` and `adaptive_ddp` below 1,000 Mbit/s and for the first row, else one run"
-    spread += f"; below 1,000 Mbit/s, the times of DDP without a hook are extrapolated from the fastest of {cells.SHORT} steps"
-    return tables.Table([JOBS[job].title, *map(str, LINKS)], body, f"{COMMAND} {job}", HARDWARE, spread)
+    """The seconds, the held-out loss and the accuracy of each method that has run, on each link."""
+    ddp, hook = cells.best(job, DDP), cells.best(job, HOOK)
+    methods = {
+        "one machine": Method(ALONE),
+        "the limit": Method(LIMIT),
+        "DDP" if ddp.setting == 1 else f"DDP, accumulating {ddp.setting} batches": ddp,
+        f"DDP with the PowerSGD hook of rank {hook.setting}": hook,
+        **{f'`"{method.name}"`': method for method in ADVISED},
+        '`"slow_link"`, with the whole batch on each machine': Method(KEPT),
+    }
+    rows = [[title, *(_text(job, method, link) for link in LINKS)] for title, method in methods.items()]
+    ranks = " and ".join(str(method.setting) for method in cells.tried(job, HOOK))
+    spread = f"medians of up to {_seeds(job)} seeds" if _seeds(job) > 1 else "one seed"
+    measured = [row for row in rows if set(row[1:]) != {_MISSING}]
+    columns = [JOBS[job].title, *map(str, LINKS)]
+    return tables.Table(columns, measured, f"{COMMAND} {job}", HARDWARE, f"{spread}; the hook tried rank {ranks}")
 
 
 resnet = partial(times, "resnet")
@@ -59,27 +90,18 @@ llama = partial(times, "llama")
 
 
 def figure() -> Any:
-    """The seconds of each method over the links."""
+    """The held-out loss after each epoch against the seconds, behind the slow link and with the first seed."""
     from matplotlib.figure import Figure
 
-    drawn = Figure(figsize=(10, 3.6), layout="constrained")
-    names = ("DDP", "DDP with accumulation", "PowerSGD hook", *ADVISED)
-    styles = (("0.7", "v--"), ("0.45", "^--"), ("0.0", "s--"), ("C1", "D-"), ("C0", "o-"), ("C2", "x-"))
-    ticks = [f"{link.mbit:,}" + (f"\n{link.round_trip} ms" if link.round_trip else "") for link in LINKS]
-    for axes, job in zip(drawn.subplots(1, len(JOBS), sharey=True), JOBS, strict=True):
-        few, many = (cells.cell(job, Method(ALONE, multiple), None) for multiple in (1, 2))
-        assert few is not None
-        assert many is not None
-        axes.axhspan(
-            few.seconds, many.seconds, color="0.93", label="one machine, from as many steps to as many samples"
-        )
-        for name, method, (color, style) in zip(names, rows(job).values(), styles, strict=True):
-            seconds = [found and found.seconds for found in (cells.cell(job, method, link) for link in LINKS)]
-            axes.plot(ticks, seconds, style, color=color, label=name)
-        axes.set(title=JOBS[job].title, yscale="log")
-        axes.set_yticks([20, 50, 100, 200, 500, 1000], ["20", "50", "100", "200", "500", "1,000"])
+    drawn = Figure(figsize=(10, 3.2), layout="constrained")
+    styles = (("0.0", "o-"), ("0.6", "s--"), ("C0", "D-"))
+    for axes, job in zip(drawn.subplots(1, len(MAIN_JOBS)), MAIN_JOBS, strict=True):
+        for (title, method), (color, style) in zip(_compared(job).items(), styles, strict=True):
+            curve = cells.results(job, method, SLOW)[cells.SEEDS[0]]["curve"]
+            axes.plot(*zip(*curve, strict=True), style, color=color, label=title.replace("`", ""))
+        axes.set(title=JOBS[job].title, xlim=(0, None))
         axes.spines[["top", "right"]].set_visible(False)
-    drawn.supylabel("seconds of a whole fit", fontsize="medium")
-    drawn.supxlabel("Mbit/s between two machines, and round trip", fontsize="medium")
-    drawn.legend(*axes.get_legend_handles_labels(), loc="outside upper center", ncols=4, frameon=False)
+    drawn.supylabel("held-out loss", fontsize="medium")
+    drawn.supxlabel(f"seconds since the call of fit; {SLOW}", fontsize="medium")
+    drawn.legend(*axes.get_legend_handles_labels(), loc="outside upper center", ncols=3, frameon=False)
     return drawn

@@ -77,7 +77,8 @@ def make_each_isotropic(stack: Tensor, share: float | Tensor = 1.0, project: boo
         make_isotropic(stack.unbind(), share.unbind() if isinstance(share, Tensor) else share, project)
         return
     for blocks in _blocks(_tall(stack.flatten(2))):
-        product = matmul(blocks, _factors(matmul(blocks.mT, blocks), share, project))
+        batch = blocks.flatten(0, 1).unflatten(0, blocks.shape[:2])  # copies once, if each product would have to
+        product = matmul(batch, _factors(matmul(batch.mT, batch), share, project))
         blocks.sign_().abs_().mul_(product)  # keeps the zeros of pruned weights
 
 
