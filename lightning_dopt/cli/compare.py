@@ -17,6 +17,7 @@ from typing_extensions import override
 
 from lightning_dopt import plans
 from lightning_dopt._utils.checks import find, similar
+from lightning_dopt.callbacks import LowRank
 from lightning_dopt.cli import names
 from lightning_dopt.cli.parsers import OneLine, count
 from lightning_dopt.cli.report_page.settings import world_size_of
@@ -185,15 +186,17 @@ def _strategy(name: str, /, **options: Any) -> Any:
     published = find(name, plans.published())
     if published is not None and weighs_clients(published):
         options.setdefault("counts", "data")
-    if name.isidentifier() and not options:
+    is_callback = name in ("LowRank", "lightning_dopt.callbacks.LowRank")
+    if name.isidentifier() and not options and not is_callback:
         return name
+    option, kind = ("callback", LowRank) if is_callback else (names.STRATEGY, pytorch.strategies.Strategy)
     parser = OneLine(parser_mode=names.MODE)
-    parser.add_argument(f"--{names.STRATEGY}", type=pytorch.strategies.Strategy)
-    words = [f"--{names.STRATEGY}={name}", *(f"--{names.STRATEGY}.{key}={value}" for key, value in options.items())]
+    parser.add_argument(f"--{option}", type=kind)
+    words = [f"--{option}={name}", *(f"--{option}.{key}={value}" for key, value in options.items())]
     try:
-        strategy = parser.make(parser.parse_args(names.options(words)))[names.STRATEGY]
+        strategy = parser.make(parser.parse_args(names.options(words)))[option]
     except BadInputError as error:
-        message = re.sub(r"^trainer.strategy: |Problem with given class_path '.*?': ", "", str(error))
+        message = re.sub(rf"^{option}: |Problem with given class_path '.*?': ", "", str(error))
         raise BadInputError(f"--method {name}: {message.replace('mean --', 'mean ')}") from error
     # For a bare plan, the comparison chooses the model to validate.
     is_plan = published is not None and options.keys() <= signature(published).parameters.keys()
@@ -232,7 +235,7 @@ def _parser() -> _Parser:
         action="append",
         nargs="+",
         required=True,
-        help="names of `dopt list` or class paths, each followed by its options: ddp diloco sync_every=20 codec=int8 "
+        help="names of `dopt list`, LowRank, or class paths, each followed by its options: ddp diloco sync_every=20 codec=int8 "
         "label=DiLoCo; values such as outer_lr=0.4,0.7 are tuned; `config` is the strategy of the configuration",
     )
     add("-n", "--ranks", type=count, help="world size; by default the configuration's devices, or 8")

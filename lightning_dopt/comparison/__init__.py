@@ -98,6 +98,7 @@ A method runs on real ranks, with a line that gives the reason, in these cases:
 | where | what |
 |---|---|
 | strategy | It is more than a plan: asynchronous, sharded, a pipeline, a custom subclass. It has options for slow ranks, or ``evaluate="anchor"``. |
+| method | It is the callback ``LowRank``. The converted module trains with ``ddp``, and its steps take ``step_seconds`` too. |
 | ``trainer`` | It has other options than clipping and accumulation, such as callbacks or mixed precision. With ``accelerator="gpu"``, each real rank needs a GPU. |
 | hooks | The module or the data have hooks of training or validation besides the two steps, ``on_validation_epoch_start`` and ``on_validation_epoch_end``, the loaders, ``configure_optimizers``, ``prepare_data``, ``setup`` and ``teardown``. |
 | optimization | It is manual, the optimizer is neither of torch nor of this package, or a scheduler follows a metric. |

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from lightning_dopt._utils.checks import check_choice, check_flag, check_int
+from lightning_dopt.callbacks import LowRank
 from lightning_dopt.checkpoints.rng import RandomStream
 from lightning_dopt.comm import Link
 from lightning_dopt.comparison import arguments
@@ -87,7 +88,8 @@ def compare(
         module: A class or function that creates the module, and takes ``lr`` or ``learning_rate``. A module itself is copied,
             and its attribute of that name is set.
         data: A data module, or the loaders for training, validation and perhaps test; ``None`` if the module has the loaders.
-        methods: Plans, strategies or their names, by their names in the table; or a list of names.
+        methods: Plans, strategies or their names, by their names in the table; or a list of names. The callback
+            :class:`~lightning_dopt.callbacks.LowRank` is a method too: ``ddp`` on the converted module, on real ranks.
         ranks: World size.
         partition: How the training data are divided; see :class:`~lightning_dopt.data.PartitionedDataModule`. Or the indices of
             each rank's samples. ``None`` is ``"iid"``, unless each rank loads its own samples.
@@ -166,16 +168,18 @@ def compare(
     with RandomStream().active(), ExitStack() as stack:  # the caller's generators stay as they are
         options["executor"] = _executor(jobs, executor, stack)
         reason = prepare(task, smallest)
-        strategies = _strategies(task, smallest, named(methods), tune or {})
+        variants = _variants(named(methods), tune or {})
+        strategies = _strategies(task, smallest, variants)
         _check_counted(strategies, target_in)
         if not reason:
             task = with_own_data(task, smallest)
         runs = Runs(task, strategies, budget, metric, count, progress, options.get("score"))
+        runs.callbacks = {name: each for name, each in variants.items() if isinstance(each, LowRank)}
         if real:
             runs.real.update(strategies)
-        affected = strategies if reason else ()
+        affected = strategies if reason else runs.callbacks
         for method in affected:
-            runs.use_real_ranks(method, reason)
+            runs.use_real_ranks(method, reason or "LowRank is a callback")
         swept = _sweep(runs, list(methods), grid, place, options)
     _warn_of_unused_lr(swept)
     best = {method: strategies[variant(method, swept.best(method))] for method in swept.grids}
@@ -187,15 +191,18 @@ def compare(
     return result
 
 
-def _strategies(task: Task, lr: float | None, methods: Mapping[str, Any], tune: Mapping[str, Grid]) -> dict[str, Any]:
-    """Return a strategy for each method and each setting of its tuned options."""
+def _variants(methods: Mapping[str, Any], tune: Mapping[str, Grid]) -> dict[str, Method]:
+    """Return each method with each setting of its tuned options."""
+    return {
+        variant(name, options): with_options(name, methods[name], options)
+        for name, axes in grids_of(list(methods), {}, tune).items()
+        for options in settings_of(axes)
+    }
+
+
+def _strategies(task: Task, lr: float | None, variants: Mapping[str, Method]) -> dict[str, Any]:
     module = task.make_module(lr, 0)
-    strategies = {}
-    for name, axes in grids_of(list(methods), {}, tune).items():
-        for options in settings_of(axes):
-            method = with_options(name, methods[name], options)
-            strategies[variant(name, options)] = strategy_of(name, method, module, task.link, task.step_seconds)
-    return strategies
+    return {name: strategy_of(name, each, module, task.link, task.step_seconds) for name, each in variants.items()}
 
 
 def _check_counted(strategies: Mapping[str, Any], unit: str) -> None:
@@ -236,7 +243,7 @@ def _sweep(runs: Runs, methods: list[str], grid: Grid, folder: Path | None, opti
     # All is hashed now, since runs may fill caches.
     of_task = task_hash(runs.task, smallest, folder)
     modules = {lr: str(Fingerprint(runs.task.make_module(lr, 0))) for lr in grid.get("lr", [None])}
-    of_method = {name: str(Fingerprint(each, name in runs.real)) for name, each in runs.strategies.items()}
+    of_method = {name: runs.fingerprint(name) for name in runs.strategies}
 
     def of_run(method: str, setting: Setting) -> list[Any]:
         name = variant(method, setting)

@@ -14,6 +14,7 @@ from lightning_dopt import plans
 from lightning_dopt._utils.checks import did_you_mean, find
 from lightning_dopt._utils.part import Part
 from lightning_dopt._utils.random import key
+from lightning_dopt.callbacks import LowRank
 from lightning_dopt.comm import Link
 from lightning_dopt.comparison.tuning import distinct
 from lightning_dopt.compress import Identity
@@ -24,7 +25,7 @@ from lightning_dopt.strategies import NAMES, WITHOUT_PLAN, ElasticStrategy, Repl
 from lightning_dopt.strategies.sites.strategy import AtSite
 from lightning_dopt.topology import Groups
 
-Method = Plan | ParallelStrategy | str
+Method = Plan | ParallelStrategy | LowRank | str
 
 
 def named(methods: Mapping[str, Any] | Sequence[str]) -> dict[str, Any]:
@@ -134,10 +135,12 @@ def _strategy(name: str, method: Method) -> Any:
         return ReplicaStrategy(plan=method)
     if isinstance(method, ParallelStrategy):
         return copy.deepcopy(method)
+    if isinstance(method, LowRank):
+        return _strategy(name, "ddp")
     if not isinstance(method, str):
         raise RefusalError(
-            f"compare(methods=...): {name} must be a plan, a strategy for several ranks or the name of one, not "
-            f"{type(method).__name__}; a codec becomes a plan with plans.compressed_ddp(codec)"
+            f"compare(methods=...): {name} must be a plan, a strategy for several ranks, the name of one, or "
+            f"callbacks.LowRank, not {type(method).__name__}; a codec becomes a plan with plans.compressed_ddp(codec)"
         )
     if method.lower() == "ddp":
         # Lightning's class takes the same steps, but counts no bytes and needs processes.

@@ -7,7 +7,7 @@ from typing import Any
 
 from lightning_dopt.comparison.methods import only_runs_plan
 from lightning_dopt.comparison.results import Sweep
-from lightning_dopt.comparison.runs import REAL, Runs
+from lightning_dopt.comparison.runs import REAL, Runs, variant
 from lightning_dopt.comparison.task import Task
 from lightning_dopt.lightning import LightningModule
 from lightning_dopt.strategies.base import BaseStrategy
@@ -46,6 +46,8 @@ def notes(runs: Runs, strategies: Mapping[str, Any], result: Sweep) -> Iterator[
     for method, strategy in strategies.items():
         if getattr(strategy, "evaluate", None) == "local":
             yield f"{method} has evaluate='local': its metric is the mean over the ranks' own models."
+        if variant(method, result.best(method)) in runs.callbacks:
+            yield f"{method} trains a low-rank model with ddp; its steps count as long as those of the dense model."
         if not isinstance(strategy, BaseStrategy):
             yield f"{method} counts no bytes, so its time is unknown too."
         elif not only_runs_plan(strategy):

@@ -98,7 +98,7 @@ def _refuse_epochs(trainer: Trainer) -> NoReturn:
 
 def _trainer(job: Job, recorder: Recorder) -> Trainer:
     options = {"accelerator": "cpu", **job.task.trainer, **FIXED}
-    options["callbacks"] = [recorder, *_listed(options.get("callbacks"))]
+    options["callbacks"] = [recorder, *_listed(job.callback), *_listed(options.get("callbacks"))]
     # Within a job of a cluster, Lightning would take its ranks for ours.
     options["plugins"] = [fabric.plugins.environments.LightningEnvironment(), *_listed(options.get("plugins"))]
     # The task divides the training data. Each rank validates all samples, so that no padding changes the metric.

@@ -15,11 +15,13 @@ from math import inf, isfinite
 from typing import Any
 
 from lightning_dopt._utils.checks import did_you_mean
+from lightning_dopt.callbacks import LowRank
 from lightning_dopt.comparison import rounds
 from lightning_dopt.comparison.budget import Budget
 from lightning_dopt.comparison.clients import Clients
 from lightning_dopt.comparison.costs import COSTS, OF_ONE_RANK
 from lightning_dopt.comparison.drawn import NeedsAllClients
+from lightning_dopt.comparison.fingerprint import Fingerprint
 from lightning_dopt.comparison.limits import NeedsRealRanks
 from lightning_dopt.comparison.methods import with_seed
 from lightning_dopt.comparison.real import on_real_ranks
@@ -85,6 +87,8 @@ class Runs:
     count: str
     progress: bool
     target: Target | None = None
+    callbacks: Mapping[str, LowRank] = field(default_factory=dict)
+    """Of the methods that convert the module."""
     real: set[str] = field(default_factory=set)
     """The methods that run on real ranks."""
     steps: dict[str, int] = field(default_factory=dict)
@@ -100,6 +104,10 @@ class Runs:
             raise RefusalError(f"compare(average_weights=True): needs simulated ranks, but {reason}")
         self.real.add(method)
         print(f"{method}: runs on {self.task.ranks} real ranks, because {reason}", file=sys.stderr, flush=True)
+
+    def fingerprint(self, method: str) -> str:
+        """Hash all by which the runs of a method differ from those of the others."""
+        return str(Fingerprint(self.strategies[method], self.callbacks.get(method), method in self.real))
 
     def set_steps(self, method: str, lr: float | None, records: Records | None) -> None:
         """Find the number of steps that a method can afford."""
@@ -191,8 +199,9 @@ class Runs:
         is_real = method in self.real
         run = on_real_ranks if is_real else on_simulated_ranks
         points: list[dict[str, float]] = []
+        job = replace(job, shares_replicas=method not in self._stateful, callback=self.callbacks.get(method))
         try:
-            for point in run(replace(job, shares_replicas=method not in self._stateful)):
+            for point in run(job):
                 points.append(self._completed(point) | _round(point, points) | {REAL: float(is_real)})
                 if not isfinite(points[-1].get(self.metric, 0.0)):
                     raise FloatingPointError(f"{self.metric} is not finite")

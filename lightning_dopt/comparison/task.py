@@ -26,7 +26,7 @@ from lightning_dopt.comparison.rounds import round_ends
 from lightning_dopt.data.module import Partition, labels_of, parts_of, replica_of, shuffles
 from lightning_dopt.data.sampler import PartitionSampler, common_length
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import LightningDataModule, LightningModule, update_dataloader
+from lightning_dopt.lightning import Callback, LightningDataModule, LightningModule, update_dataloader
 
 TEST = "test/"
 """Stands before the metrics of the test data."""
@@ -171,6 +171,8 @@ class Job:
     steps: int
     shares_replicas: bool = True
     """Whether clients may use one replica in turn."""
+    callback: Callback | None = None
+    """That of the method, besides those of the task."""
 
     @property
     def validated_steps(self) -> set[int]:
