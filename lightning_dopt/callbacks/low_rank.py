@@ -516,6 +516,12 @@ def _convert_parent(trainer: Any, of_worker: tuple[list[Conversion], Any]) -> No
             wrap_once(module, "load_state_dict", followed_by(partial(callback._merge, trainer, module)))
 
 
+def explain_failed_resume(loaded: Mapping[Any, Any]) -> None:
+    """If ``torch.load`` has read a checkpoint of this callback, let a Trainer that fails to resume it name the callback."""
+    if isinstance(loaded.get("callbacks"), dict) and in_checkpoints.callback_state(loaded):
+        _private.explain_failed_restores(_name_missing_callback)
+
+
 def _name_missing_callback(trainer: Any, checkpoint: Mapping[str, Any]) -> None:
     """Raise an error if a checkpoint has failed to load because the module is not converted."""
     options = in_checkpoints.callback_state(checkpoint).get("options")
@@ -546,6 +552,3 @@ def _check_grass(trainer: Trainer) -> None:
 def _whole(tensor: Any) -> torch.Tensor:
     """A tensor that may be sharded, with all its elements. Collective if it is."""
     return tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
-
-
-_private.explain_failed_restores(_name_missing_callback)

@@ -239,13 +239,20 @@ def around_dump(trainer: Any, wrapper: Callable[..., Any]) -> None:
     patch(connector, dump_checkpoint=functools.partial(wrapper, connector.dump_checkpoint))
 
 
+def _wrap_method(kind: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """From now on, let a call of a method be ``wrapper(original, self, ...)``."""
+    usual = getattr(kind, name)
+    setattr(kind, name, functools.wraps(usual)(lambda *args, **kwargs: wrapper(usual, *args, **kwargs)))
+
+
+@functools.cache
 def explain_failed_restores(explain: Callable[[Any, Any], None]) -> None:
     """Call ``explain(trainer, checkpoint)`` if weights or optimizers do not fit, so that it can raise a better error.
 
     The cause may be a missing callback, in which case no hook of this package runs.
     """
 
-    def explained(connector: Any, restore: Callable[[Any], None]) -> None:
+    def explained(restore: Callable[[Any], None], connector: Any) -> None:
         try:
             restore(connector)
         except RefusalError:
@@ -255,7 +262,7 @@ def explain_failed_restores(explain: Callable[[Any, Any], None]) -> None:
             raise
 
     for name in ("restore_model", "restore_optimizers"):
-        setattr(CheckpointConnector, name, functools.partialmethod(explained, getattr(CheckpointConnector, name)))
+        _wrap_method(CheckpointConnector, name, explained)
 
 
 def skip_steps(trainer: Any, steps: int) -> None:
@@ -315,17 +322,14 @@ def let_choose_checkpoints(kind: type) -> None:
     Lightning resolves ``ckpt_path="last"`` on each rank by itself, before any hook of a strategy runs, and skips loading on a
     rank that finds nothing. So the connector's class is changed: no instance is in reach that early.
     """
-    select, start = CheckpointConnector._select_ckpt_path, CheckpointConnector.resume_start
 
-    @functools.wraps(select)
-    def select_path(connector: Any, state_fn: Any, ckpt_path: Any, *args: Any, **kwargs: Any) -> Any:
+    def select_path(select: Any, connector: Any, state_fn: Any, ckpt_path: Any, *args: Any, **kwargs: Any) -> Any:
         strategy: Any = connector.trainer.strategy
         if isinstance(connector.trainer.strategy, kind):
             ckpt_path = strategy.choose_checkpoint(connector.trainer, ckpt_path)
         return select(connector, state_fn, ckpt_path, *args, **kwargs)
 
-    @functools.wraps(start)
-    def resume_start(connector: Any, checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
+    def resume_start(start: Any, connector: Any, checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
         strategy: Any = connector.trainer.strategy
         if isinstance(connector.trainer.strategy, kind):
             checkpoint_path = strategy.agree_on_checkpoint(connector.trainer, checkpoint_path)
@@ -334,35 +338,31 @@ def let_choose_checkpoints(kind: type) -> None:
                 args, kwargs = (), {"weights_only": False}
         start(connector, checkpoint_path, *args, **kwargs)
 
-    CheckpointConnector._select_ckpt_path = select_path  # type: ignore[method-assign,assignment]
-    CheckpointConnector.resume_start = resume_start  # type: ignore[method-assign,assignment]
+    _wrap_method(CheckpointConnector, "_select_ckpt_path", select_path)
+    _wrap_method(CheckpointConnector, "resume_start", resume_start)
 
 
 @functools.cache
 def before_each_fit(call: Callable[[Any], None]) -> None:
     """Let ``call`` see every Trainer that begins a fit. Lightning has no hook for a Trainer without any of our plugins."""
-    select = CheckpointConnector._select_ckpt_path
 
-    @functools.wraps(select)
-    def select_path(connector: Any, state_fn: Any, *args: Any, **kwargs: Any) -> Any:
+    def select_path(select: Any, connector: Any, state_fn: Any, *args: Any, **kwargs: Any) -> Any:
         if state_fn == TrainerFn.FITTING:
             call(connector.trainer)
         return select(connector, state_fn, *args, **kwargs)
 
-    CheckpointConnector._select_ckpt_path = select_path  # type: ignore[method-assign,assignment]
+    _wrap_method(CheckpointConnector, "_select_ckpt_path", select_path)
 
 
 @functools.cache
 def note_checkpoints() -> None:
     """Let :func:`checkpoint_to_load` answer in this process. ``Trainer.ckpt_path`` is set only after ``configure_model``."""
-    select = CheckpointConnector._select_ckpt_path
 
-    @functools.wraps(select)
-    def select_path(connector: Any, *args: Any, **kwargs: Any) -> Any:
+    def select_path(select: Any, connector: Any, *args: Any, **kwargs: Any) -> Any:
         connector.path_to_load = select(connector, *args, **kwargs)
         return connector.path_to_load
 
-    CheckpointConnector._select_ckpt_path = select_path  # type: ignore[method-assign,assignment]
+    _wrap_method(CheckpointConnector, "_select_ckpt_path", select_path)
 
 
 def checkpoint_to_load(trainer: Any) -> Any:
@@ -436,27 +436,23 @@ def let_take_mps(kind: type) -> None:
         package = "lightning.pytorch" if PACKAGE == "lightning" else PACKAGE
         module = import_module(f"{package}.trainer.connectors.accelerator_connector")
         connector_class = module._AcceleratorConnector
-    check = connector_class._check_config_and_set_final_flags
 
-    @functools.wraps(check)
-    def check_flags(connector: Any, strategy: Any, *args: Any, **kwargs: Any) -> None:
+    def check_flags(check: Any, connector: Any, strategy: Any, *args: Any, **kwargs: Any) -> None:
         with patched(module, ParallelStrategy=()) if isinstance(strategy, kind) else ExitStack():
             check(connector, strategy, *args, **kwargs)
 
-    connector_class._check_config_and_set_final_flags = check_flags
+    _wrap_method(connector_class, "_check_config_and_set_final_flags", check_flags)
 
 
 def before_choice_of_strategy(connectors: Any, call: Callable[[object], None]) -> None:
     """Let ``call`` see the argument ``strategy`` of each Trainer, before the given module of Lightning refuses it as unknown."""
     connector_class = connectors._AcceleratorConnector
-    check = connector_class._check_config_and_set_final_flags
 
-    @functools.wraps(check)
-    def check_flags(connector: Any, strategy: Any, *args: Any, **kwargs: Any) -> None:
+    def check_flags(check: Any, connector: Any, strategy: Any, *args: Any, **kwargs: Any) -> None:
         call(strategy)
         check(connector, strategy, *args, **kwargs)
 
-    connector_class._check_config_and_set_final_flags = check_flags
+    _wrap_method(connector_class, "_check_config_and_set_final_flags", check_flags)
 
 
 def datamodule_of(module: Any) -> Any:

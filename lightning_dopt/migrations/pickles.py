@@ -12,6 +12,7 @@ import torch
 from typing_extensions import override
 
 from lightning_dopt._utils.part import Part
+from lightning_dopt.callbacks import low_rank
 from lightning_dopt.checkpoints.format import FORMAT, refuse_newer
 from lightning_dopt.migrations import paths
 
@@ -70,6 +71,7 @@ def _with_earlier_paths(usual: Callable[..., Any]) -> Callable[..., Any]:
             loaded = usual(f, map_location, module, **options)
         if isinstance(loaded, dict):
             _rename_classes(loaded)
+            low_rank.explain_failed_resume(loaded)
         return loaded
 
     return load
@@ -99,12 +101,8 @@ def _restore(part: Part, state: dict[str, Any]) -> None:
             state[present] = state.pop(earlier)
         if kind.__name__ in _GAINED_ATTRIBUTES:
             state = vars(kind(**{p.name: state[p.name] for p in kind._parameters() if p.name in state})) | state
-    _fill(part, state)
-
-
-def _fill(part: Part, state: dict[str, Any]) -> None:
-    """Set the attributes. An argument that was added since gets its default."""
     vars(part).update(state)
+    # An argument that was added since gets its default.
     for parameter in part._parameters():
         if parameter.default is not parameter.empty and not hasattr(part, parameter.name):
             vars(part)[parameter.name] = parameter.default

@@ -9,6 +9,7 @@ from typing import Any
 from lightning_dopt import plans
 from lightning_dopt._utils.part import needed_arguments
 from lightning_dopt.lightning import StrategyRegistry, _private, other_package
+from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.asynchronous.gossip import AsyncGossipStrategy
 from lightning_dopt.strategies.asynchronous.local import AsyncLocalStrategy
 from lightning_dopt.strategies.base import BaseStrategy
@@ -195,7 +196,8 @@ def register() -> None:
     """Register the names for ``Trainer(strategy=...)``, most of them also with the suffix ``_notebook``."""
     other_package.watch(_is_ours)
     folders.let_modules_load_folders()
-    _private.before_each_fit(foreign.check_strategy)
+    if launcher.is_launched():
+        _private.before_each_fit(foreign.check_strategy)
     for name, row in _TABLE.items():
         text = row.description or (plans.published()[name].__doc__ or "").partition("\n")[0]
         if name not in StrategyRegistry:

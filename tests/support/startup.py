@@ -22,6 +22,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.trainer.connectors.logger_connector.result import _ResultMetric
 
 from lightning_dopt import CompressedDDPStrategy, DiLoCoStrategy, SlowLinkStrategy
+from lightning_dopt.lightning import _private
+from lightning_dopt.strategies.sites import foreign
 from tests.support.clock import ignore_load
 from tests.support.full import FULL
 from tests.support.ports import free_port
@@ -50,6 +52,8 @@ def prepare_for_forks() -> None:
     torch.set_num_threads(1)
     # Autograd counts devices at its first backward. Compilers register some, after which forks could not train.
     torch.zeros(1, requires_grad=True).sum().backward()
+    # Under a launcher the import does this. Tests set a launcher's variables only after it.
+    _private.before_each_fit(foreign.check_strategy)
     skip_idle_work()
     ignore_load()
 

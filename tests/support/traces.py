@@ -8,10 +8,13 @@ import os
 import signal
 import sys
 from contextlib import ExitStack
+from functools import partial, partialmethod
 from pathlib import Path
 from types import FunctionType
 
+import jsonargparse  # noqa: F401
 import lightning.pytorch  # noqa: F401
+import pytorch_lightning  # noqa: F401
 import torch
 from lightning.pytorch.strategies import ModelParallelStrategy
 from torch.distributed.fsdp import fully_shard
@@ -19,18 +22,19 @@ from torch.distributed.fsdp import fully_shard
 FAMILIES = """
 slow_link demo async_local sparkle zeroth_order pipeline sequence_parallel sharded tensor_parallel expert_parallel sites
 """
-_CODE = (FunctionType, property, classmethod, staticmethod, type)
+_CODE = (FunctionType, property, classmethod, staticmethod, partial, partialmethod, type)
+_LIBRARIES = ("torch", "lightning", "pytorch_lightning", "jsonargparse")
 
 
 def state():
-    """The functions of torch's and Lightning's modules and classes, signal handlers, and what ``weights_only`` takes."""
+    """The functions of the libraries' modules and classes, signal handlers, and what ``weights_only`` takes."""
     found = {("signal", number.name): signal.getsignal(number) for number in signal.Signals}
     kinds = [kind[0] if isinstance(kind, tuple) else kind for kind in torch.serialization.get_safe_globals()]
     packages = ("lightning_dopt", "torch")  # each allows its own classes
     found["torch.load", "weights_only"] = {kind for kind in kinds if not kind.__module__.startswith(packages)}
     found["os", "environ"] = {name for name in os.environ if name.startswith(("DOPT", "RUST"))}
     for path, module in list(sys.modules.items()):
-        if path.partition(".")[0] not in ("torch", "lightning") or type(module) is not type(sys):
+        if path.partition(".")[0] not in _LIBRARIES or type(module) is not type(sys):
             continue
         classes = [cls for cls in vars(module).values() if issubclass(type(cls), type) and cls.__module__ == path]
         for name, owner in [(path, module), *((f"{path}.{cls.__name__}", cls) for cls in classes)]:
@@ -39,7 +43,7 @@ def state():
 
 
 def is_ours(value):
-    function = value.fset if isinstance(value, property) else value
+    function = value.fset if isinstance(value, property) else getattr(value, "func", value)
     return "lightning_dopt" in getattr(getattr(function, "__code__", None), "co_filename", "")
 
 
