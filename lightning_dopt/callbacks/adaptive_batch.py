@@ -134,15 +134,8 @@ class AdaptiveBatch(Callback):
 
 def _gradients(engine: Engine) -> list[Tensor]:
     """One vector per buffer of parameters; zeros for missing gradients."""
-    return [
-        torch.cat(
-            [
-                torch.zeros_like(p).reshape(-1) if p.grad is None else p.grad.reshape(-1)
-                for p in (engine.parameters[field.name] for field in lane.fields)
-            ]
-        )
-        for lane in engine.flat.lanes
-    ]
+    gradients = {name: torch.zeros_like(p) if p.grad is None else p.grad for name, p in engine.parameters.items()}
+    return [torch.cat([gradients[field.name].reshape(-1) for field in lane.fields]) for lane in engine.flat.lanes]
 
 
 def _groups(engine: Engine) -> list[list[int]]:

@@ -6,6 +6,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
+from statistics import linear_regression
 
 import torch
 from torch import Tensor
@@ -179,9 +180,7 @@ def slope(energies: Sequence[float]) -> float:
     points = [(k, 0.5 * math.log(e)) for k, e in enumerate(energies) if e > 0.0]
     if len(points) < 3:
         return 0.0
-    depth, logs = torch.tensor(points, dtype=torch.float64).T
-    depth = depth - depth.mean()
-    return float((depth * logs).sum() / depth.square().sum())
+    return linear_regression([depth for depth, _ in points], [log for _, log in points]).slope
 
 
 def negative_cosines(sketches: Tensor) -> float:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import functools
-import inspect
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, nullcontext
 from typing import Any
 
 from torch import Tensor
@@ -13,16 +12,17 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt._utils.identity import difference
 from lightning_dopt._utils.part import as_part
+from lightning_dopt._utils.patch import patch, patched
 from lightning_dopt.checkpoints.format import migrated, stamp
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import Callback, LightningModule, Trainer, _private
+from lightning_dopt.lightning import Callback, LightningModule, Trainer
 from lightning_dopt.strategies.local_learning import LocalBlocks, LocalRule
 from lightning_dopt.strategies.local_learning.attachment import (
     attached,
+    check_step,
     example_of,
     give_optimizer_state,
-    replaced,
     take_optimizer_state,
     unchanged_metrics,
 )
@@ -75,7 +75,7 @@ class LocalLearning(Callback):
         self.blocks: LocalBlocks | None = None
         """The blocks of the current or last fit."""
         self._final: dict[str, Tensor] | None = None
-        self._undo: list[Callable[[], object]] = []
+        self._undo = ExitStack()
         self._replay: Replay | None = None
         self._replaying = False
 
@@ -86,24 +86,24 @@ class LocalLearning(Callback):
         if stage != "fit":
             return
         self._check(trainer, pl_module)
-        self._restore()
+        self._undo.close()
         configure = pl_module.configure_model
 
         def configure_model() -> None:  # no functools.wraps: Lightning would unwrap it and call nothing
-            self._restore()
+            self._undo.close()
             configure()
             self._begin(trainer, pl_module)
 
-        self._undo.append(replaced(pl_module, "configure_model", configure_model))
+        self._undo.callback(patch(pl_module, configure_model=configure_model))
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Remove the heads from the module."""
-        self._restore()
+        self._undo.close()
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         """Remove the heads from the module."""
         self._keep(trainer)
-        self._restore()
+        self._undo.close()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Keep the heads' state for checkpoints that are saved later."""
@@ -113,13 +113,7 @@ class LocalLearning(Callback):
         if isinstance(trainer.strategy, PipelineStrategy):
             raise RefusalError(f"{NAME}: use PipelineStrategy(schedule='local') without this callback")
         check_one_loss(NAME, trainer)
-        kind = type(module).__name__
-        if not module.automatic_optimization:
-            raise RefusalError(f"{NAME}: {kind} optimizes by hand, but blocks need automatic optimization")
-        if "dataloader_iter" in inspect.signature(module.training_step).parameters:
-            raise RefusalError(f"{NAME}: {kind}.training_step takes an iterator; it must take a batch")
-        if _private.is_compiled(module):
-            raise RefusalError(f"{NAME}: {kind} is compiled, but its step is run for each block; compile its layers")
+        check_step(NAME, module)
 
     def _begin(self, trainer: Trainer, module: LightningModule) -> None:
         """Cut the network, and add the heads to the module and its optimizer."""
@@ -131,13 +125,8 @@ class LocalLearning(Callback):
             text = str(error).replace("cut(at=", f"{NAME}(cuts=").replace("LocalBlocks(", f"{NAME}(")
             raise RefusalError(text.replace("Replay(", f"{NAME}(")) from None
         self._final = None
-        self._undo.append(attached(module, self.blocks.heads))
-        self._undo.append(replaced(module, "training_step", self._in_blocks(module, module.training_step)))
-
-    def _restore(self) -> None:
-        """Undo all changes of the module."""
-        while self._undo:
-            self._undo.pop()()
+        self._undo.callback(attached(module, self.blocks.heads))
+        self._undo.callback(patch(module, training_step=self._in_blocks(module, module.training_step)))
 
     # ------------------------------------------------------------------ training
 
@@ -165,12 +154,14 @@ class LocalLearning(Callback):
         assert blocks is not None
         assert replay is not None
         replay.batch_idx = batch_idx
-        random = rng_state() if len(blocks.blocks) > 1 else None
+        random: Any = rng_state() if len(blocks.blocks) > 1 else None
         steps: list[Step] = []
 
         def loss(output: Any) -> Tensor:
             """The loss of the module for an output of its network, with the random numbers of this step."""
-            with self._replays(module, random):
+            with ExitStack() as afterwards, patched(self, _replaying=True), unchanged_metrics(module):
+                afterwards.callback(set_rng_state, rng_state())
+                set_rng_state(random)  # each replay draws the numbers of the step itself
                 return replay.loss(output, batch)
 
         def forward(*given: Any, **named: Any) -> Any:
@@ -193,19 +184,6 @@ class LocalLearning(Callback):
         if isinstance(result, Mapping):
             return {**result, "loss": blocks.close(steps[0], result["loss"])}
         return None if result is None else blocks.close(steps[0], result)
-
-    @contextmanager
-    def _replays(self, module: LightningModule, random: Any) -> Iterator[None]:
-        """Within the block, the step of a module draws the numbers of ``random``, and leaves no traces."""
-        now = rng_state()
-        set_rng_state(random)
-        self._replaying = True
-        try:
-            with unchanged_metrics(module):
-                yield
-        finally:
-            self._replaying = False
-            set_rng_state(now)
 
     # ------------------------------------------------------------------ checkpoints
 

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import math
+import signal
 from collections.abc import Sequence
+from contextlib import ExitStack
 
 from lightning_dopt.cli import names
 from lightning_dopt.cli.parsers import OneLine, count, one_line
 from lightning_dopt.strategies.elastic.runtime.loopback import LOOPBACK
-from lightning_dopt.strategies.elastic.runtime.workers import supervise
+from lightning_dopt.strategies.elastic.runtime.workers import Lighthouse, Workers
 from lightning_dopt_command.errors import BadInputError
 
 
 def workers_command(arguments: Sequence[str]) -> int:
-    """Run ``dopt workers``; returns its exit status."""
+    """Run ``dopt workers``; returns 0 if the run finished, 1 if workers failed for good, 130 if it was interrupted."""
     words = list(arguments)
     cut = words.index("--") if "--" in words else len(words)
     parser = OneLine(
@@ -60,11 +62,20 @@ def workers_command(arguments: Sequence[str]) -> int:
     has_others = total > given.n or given.host or given.lighthouse
     bind = given.bind or f"{'0.0.0.0' if has_others else LOOPBACK}:29510"
     host = LOOPBACK if not has_others and bind.startswith(f"{LOOPBACK}:") else given.host
+    numbers, gpus = range(given.first, given.first + given.n), None if given.own_gpu else ()
     try:
-        return supervise(
-            command, given.n, given.first, total, given.lighthouse, bind, host, given.min_workers, given.wait,
-            given.dead_after, given.max_restarts, given.spare, own_gpu=given.own_gpu,
-        )  # fmt: skip
+        with ExitStack() as stack:
+            before = signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it stops the workers, too
+            stack.callback(signal.signal, signal.SIGTERM, before)
+            address = given.lighthouse
+            if address is None:
+                lighthouse = Lighthouse(bind, given.min_workers, given.wait, given.dead_after, host)
+                address = stack.enter_context(lighthouse).address
+            workers = Workers(command, numbers, total, address, host, given.max_restarts, given.spare, gpus=gpus)
+            workers.log(f"lighthouse: {address}")
+            return workers.run()
+    except KeyboardInterrupt:
+        return 130
     except ImportError as error:
         raise BadInputError(f"needs torchft, pip install torchft 'opentelemetry-sdk<1.46' ({error})") from error
     except (OSError, RuntimeError) as error:

@@ -10,11 +10,9 @@ from lightning_dopt import plans
 from lightning_dopt._utils.part import needed_arguments
 from lightning_dopt.lightning import StrategyRegistry, _private, other_package
 from lightning_dopt.processes import launcher
-from lightning_dopt.strategies.asynchronous.gossip import AsyncGossipStrategy
-from lightning_dopt.strategies.asynchronous.local import AsyncLocalStrategy
+from lightning_dopt.strategies.asynchronous import AsyncGossipStrategy, AsyncLocalStrategy
 from lightning_dopt.strategies.base import BaseStrategy
-from lightning_dopt.strategies.bilevel import BilevelStrategy, DSOBAStrategy, SparkleStrategy
-from lightning_dopt.strategies.bilevel.module import BilevelModule
+from lightning_dopt.strategies.bilevel import BilevelModule, BilevelStrategy, DSOBAStrategy, SparkleStrategy
 from lightning_dopt.strategies.compression import (
     CompressedDDPStrategy,
     DeMoStrategy,

@@ -49,9 +49,6 @@ class Personal(nn.Module):
 
     def forward(self, *args: Any) -> Any:
         """Return the prediction of the mixture."""
-        return self._mixed(*args)
-
-    def _mixed(self, *args: Any) -> Any:
         with torch.no_grad():
             self.alpha.clamp_(0.0, 1.0)
         shared = dict(self.shared.named_parameters())
@@ -63,5 +60,5 @@ class Personal(nn.Module):
 
     def loss(self, of: Callable[[Callable[..., Any]], Tensor]) -> Tensor:
         """Return the training loss. ``of`` computes the loss of a given model, for example ``lambda net: mse(net(x), y)``."""
-        total = of(self.shared) + of(self._mixed)
+        total = of(self.shared) + of(self.forward)
         return total + 0.01 * self.alpha.square() if isinstance(self.alpha, nn.Parameter) else total

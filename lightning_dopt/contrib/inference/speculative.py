@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -53,21 +54,21 @@ def draft_and_verify(
     if world.size != 2:
         raise RefusalError(f"draft_and_verify: needs two ranks, a device and a server; there are {world.size}")
     decoder = _Decoder(model)
-    link = _Link(world, decoder.device)
+    told = partial(_told, world, decoder.device)
     valid = prompt is not None and prompt.dim() == 1
     own = prompt.tolist() if prompt is not None and valid else []
-    (length,) = link.told(DEVICE, [len(own)], 1)
+    (length,) = told(DEVICE, [len(own)], 1)
     if not length:
         raise RefusalError(
             "draft_and_verify(prompt=...): on rank 0 it must be one sequence of token ids, of shape (length,)"
         )
-    tokens = link.told(DEVICE, own, length)
+    tokens = told(DEVICE, own, length)
     end = length + max_new_tokens
     while len(tokens) < end:
         count = min(draft, end - len(tokens) - 1)
         drafted = decoder.draft(tokens, count) if world.rank == DEVICE else []
-        drafted = link.told(DEVICE, drafted, count)
-        accepted, following = link.told(SERVER, decoder.verify(tokens, drafted) if world.rank == SERVER else [], 2)
+        drafted = told(DEVICE, drafted, count)
+        accepted, following = told(SERVER, decoder.verify(tokens, drafted) if world.rank == SERVER else [], 2)
         decoder.keep(len(tokens) + accepted)
         for token in (*drafted[:accepted], following):
             tokens.append(token)
@@ -112,20 +113,14 @@ class _Decoder:
             self._read = length
 
 
-class _Link:
-    """Sends numbers in four bytes each between the two ranks."""
-
-    def __init__(self, world: World, device: torch.device) -> None:
-        self.world, self.device = world, device
-
-    def told(self, sender: int, numbers: Sequence[int], count: int) -> list[int]:
-        """Return the ``count`` numbers of the sender on both ranks."""
-        if not count:
-            return []
-        if self.world.rank == sender:
-            message = torch.tensor(numbers, dtype=torch.int32, device=self.device).view(torch.uint8)
-            self.world.exchange({1 - sender: message}, {}, LABEL).wait()
-            return list(numbers)
-        box = torch.empty(4 * count, dtype=torch.uint8, device=self.device)
-        received = self.world.exchange({}, {sender: len(box)}, LABEL, {sender: box}).wait()
-        return received[sender].view(torch.int32).tolist()
+def _told(world: World, device: torch.device, sender: int, numbers: Sequence[int], count: int) -> list[int]:
+    """Return the ``count`` numbers of the sender on both ranks. Each travels in four bytes."""
+    if not count:
+        return []
+    if world.rank == sender:
+        message = torch.tensor(numbers, dtype=torch.int32, device=device).view(torch.uint8)
+        world.exchange({1 - sender: message}, {}, LABEL).wait()
+        return list(numbers)
+    box = torch.empty(4 * count, dtype=torch.uint8, device=device)
+    received = world.exchange({}, {sender: len(box)}, LABEL, {sender: box}).wait()
+    return received[sender].view(torch.int32).tolist()

@@ -5,6 +5,7 @@ the **auxiliary** variable towards the solution of a linear system with that los
 along the **hypergradient** that follows from both. The three engines share one world.
 """
 
+from lightning_dopt.strategies.bilevel.module import BilevelModule
 from lightning_dopt.strategies.bilevel.strategy import BilevelStrategy, DSOBAStrategy, SparkleStrategy
 
-__all__ = ["BilevelStrategy", "DSOBAStrategy", "SparkleStrategy"]
+__all__ = ["BilevelModule", "BilevelStrategy", "DSOBAStrategy", "SparkleStrategy"]

@@ -22,6 +22,7 @@ from lightning_dopt.strategies.elastic.runtime import ElasticEngine, ElasticRoun
 class AnchorModel(ConsensusModel):
     """The anchors, which are equal on all members between rounds, as consensus model. It needs no communication."""
 
+    engine: ElasticEngine
     _shows_anchors = False
 
     @override
@@ -31,7 +32,6 @@ class AnchorModel(ConsensusModel):
     @override
     def model(self, read_only: bool = False) -> WeightSwap:
         """The anchors, to be swapped in."""
-        assert isinstance(self.engine, ElasticEngine)
         with torch.no_grad():
             return WeightSwap(self.engine, self.engine.anchors())
 
@@ -45,14 +45,12 @@ class AnchorModel(ConsensusModel):
 
     @override
     def show(self, read_only: bool = False) -> None:
-        assert isinstance(self.engine, ElasticEngine)
         super().show(read_only)
         self._shows_anchors = not self.engine.written
 
     @override
     def hide(self) -> bool:
         """Swap the own weights back in. Rounding errors do not count as written weights."""
-        assert isinstance(self.engine, ElasticEngine)
         if self.shown and self._shows_anchors:
             self.engine.flat.reclaim()
             if self._present_hashes() != self._shown_hashes and self._holds_anchors():
@@ -60,7 +58,6 @@ class AnchorModel(ConsensusModel):
         return super().hide()
 
     def _holds_anchors(self) -> bool:
-        assert isinstance(self.engine, ElasticEngine)
         lanes = zip(self.engine.flat.lanes, self.engine.anchors(), strict=False)
         return all(
             same_but_for_rounding(field.of(lane.live), field.of(anchor).to(lane.live.dtype))

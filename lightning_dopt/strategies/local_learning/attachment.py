@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -12,10 +13,11 @@ from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 from torchmetrics import Metric
 
+from lightning_dopt._utils.patch import patch
 from lightning_dopt.checkpoints import _private_loops as loops
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import LightningModule, Trainer
+from lightning_dopt.lightning import LightningModule, Trainer, _private
 from lightning_dopt.strategies.local_learning.heads import Heads
 from lightning_dopt.strategies.pipeline.runtime import Replay
 
@@ -23,12 +25,15 @@ State = dict[str, Any]
 Undo = Callable[[], object]
 
 
-def replaced(module: LightningModule, name: str, function: Callable[..., Any]) -> Undo:
-    """Replace a method of a module. Returns a function that undoes this."""
-    own = vars(module)
-    before = own.get(name)
-    own[name] = function
-    return lambda: own.pop(name, None) if before is None else own.update({name: before})
+def check_step(owner: str, module: LightningModule) -> None:
+    """Refuse a module whose ``training_step`` cannot be run in parts."""
+    kind = type(module).__name__
+    if not module.automatic_optimization:
+        raise RefusalError(f"{owner}: {kind} optimizes by hand, but a step in parts needs automatic optimization")
+    if "dataloader_iter" in inspect.signature(module.training_step).parameters:
+        raise RefusalError(f"{owner}: {kind}.training_step takes an iterator; it must take a batch")
+    if _private.is_compiled(module):
+        raise RefusalError(f"{owner}: {kind} is compiled, but its step is run in parts; compile its layers")
 
 
 def attached(module: LightningModule, heads: Heads) -> Undo:
@@ -53,7 +58,7 @@ def attached(module: LightningModule, heads: Heads) -> Undo:
             optimizer.param_groups[-1]["params"].extend(heads.parameters())
         return made
 
-    undo = replaced(module, "configure_optimizers", configure_optimizers)
+    undo = patch(module, configure_optimizers=configure_optimizers)
 
     def remove() -> None:
         undo()

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Literal, Protocol, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
 import torch
 from torch.optim import LBFGS, Optimizer
@@ -13,44 +12,25 @@ from torch.optim import LBFGS, Optimizer
 from lightning_dopt._utils.checks import check_choice, check_flag, check_int
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import LightningModule, _private, rank_zero_warn
-from lightning_dopt.plan import Plan
 from lightning_dopt.processes.devices import refuse_devices
+from lightning_dopt.strategies.local_learning.attachment import check_step
 from lightning_dopt.strategies.pipeline.runtime import Clapping, Direct, Link, Program, Schedule, make_program
 from lightning_dopt.strategies.pipeline.runtime.cut import Balance
 from lightning_dopt.strategies.pipeline.runtime.engines import Engine
 from lightning_dopt.strategies.pipeline.runtime.torch_schedules import TORCH_SCHEDULES, available
 
+if TYPE_CHECKING:
+    from lightning_dopt.strategies.pipeline.strategy import PipelineStrategy
+
 NAME = "PipelineStrategy"
 
 
-class PipelineOptions(Protocol):
-    """The options of :class:`PipelineStrategy` that say what is sent and how the network is cut."""
-
-    split: Sequence[int | str] | None
-    schedule: Schedule
-    num_microbatches: int
-    chunks: int | None
-    activation_link: Link | None
-    gradient_link: Link | None
-    evaluation_link: Link | None
-    pipeline_engine: Engine
-    balance: Balance
-    network: str
-    samples: int | str | None
-    pipeline_size: int | None
-    plan: Plan | None
-    outputs: Literal["all", "last"]
-    whole_at_end: bool
-    check_loss: bool
-    seed: int
-
-
-def links_of(options: PipelineOptions) -> list[Link]:
+def links_of(options: PipelineStrategy) -> list[Link]:
     """The links that are given."""
     return [link for link in (options.activation_link, options.gradient_link) if link is not None]
 
 
-def check_options(options: PipelineOptions) -> None:
+def check_options(options: PipelineStrategy) -> None:
     """Refuse options that cannot work with any module or number of processes.
 
     Raises:
@@ -76,8 +56,6 @@ def check_options(options: PipelineOptions) -> None:
             raise RefusalError(f"{NAME}({option}={link!r}): must be a link such as Direct(codec), or None")
     if o.evaluation_link is not None and not isinstance(o.evaluation_link, Direct):
         raise RefusalError(f"{NAME}(evaluation_link={o.evaluation_link!r}): must be Direct(codec), or None")
-    if o.plan is not None and not isinstance(o.plan, Plan):
-        raise RefusalError(f"{NAME}(plan={o.plan!r}): must be a Plan, such as plans.diloco()")
     if o.schedule == "local" and o.gradient_link is not None:
         raise RefusalError(
             f"{NAME}(schedule='local', gradient_link={o.gradient_link!r}): no gradients are sent; leave it out"
@@ -88,7 +66,7 @@ def check_options(options: PipelineOptions) -> None:
     check_engine(o.pipeline_engine, o.schedule, links_of(o))
 
 
-def check_size(options: PipelineOptions, size: int) -> None:
+def check_size(options: PipelineStrategy, size: int) -> None:
     """Refuse a number of processes that pipelines cannot share.
 
     Raises:
@@ -100,7 +78,7 @@ def check_size(options: PipelineOptions, size: int) -> None:
         )
 
 
-def check_split(options: PipelineOptions, program: Program) -> None:
+def check_split(options: PipelineStrategy, program: Program) -> None:
     """Refuse cuts that make another number of stages than the schedule has.
 
     Raises:
@@ -130,7 +108,7 @@ def program_for(schedule: Schedule, ranks: int, num_microbatches: int, chunks: i
         ) from None
 
 
-def probability_of(options: PipelineOptions) -> float | None:
+def probability_of(options: PipelineStrategy) -> float | None:
     """The probability of a new batch that lazy sampling needs; ``None`` without lazy sampling.
 
     Raises:
@@ -190,14 +168,7 @@ def check_module(module: LightningModule, callbacks: Sequence[Any]) -> None:
     Raises:
         ValueError: the module or a callback does not work with stages.
     """
-    if not module.automatic_optimization:
-        raise RefusalError(f"{NAME}: {type(module).__name__} optimizes by hand, but stages need automatic optimization")
-    if "dataloader_iter" in inspect.signature(module.training_step).parameters:
-        raise RefusalError(f"{NAME}: {type(module).__name__}.training_step takes an iterator; it must take a batch")
-    if _private.is_compiled(module):
-        raise RefusalError(
-            f"{NAME}: {type(module).__name__} is compiled, but its step is run in two halves; compile its layers"
-        )
+    check_step(NAME, module)
     for callback in callbacks:
         names = {cls.__name__ for cls in type(callback).__mro__}
         if _private.averages_weights(callback) or "StochasticWeightAveraging" in names:

@@ -48,15 +48,9 @@ class LazyBatches:
         return self._plan(0)[2]  # the same in every epoch
 
     def __iter__(self) -> Iterator[Any]:
-        source, epoch, end = (
-            iter(self._loader),
-            self._epoch(),
-            len(self) if sized_len(self._loader) is not None else None,
-        )
+        source, epoch = iter(self._loader), self._epoch()
         batch: Any = None
-        for step in count():
-            if step == end:
-                return
+        for step in count() if sized_len(self._loader) is None else range(len(self)):
             if self.fresh(epoch, step):
                 try:
                     batch = next(source)

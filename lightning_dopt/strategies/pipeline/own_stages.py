@@ -84,8 +84,7 @@ class OwnStageCheckpoints(PipelineCheckpoints):
     @override
     def state_dict(self) -> State:
         """This rank's part of the state dict."""
-        assert self.strategy.lightning_module is not None
-        state = self.strategy.lightning_module.state_dict()
+        state = self.strategy._module.state_dict()
         return {name: value for name, value in state.items() if not is_absent(value)}
 
     @override
@@ -113,25 +112,23 @@ class OwnStageCheckpoints(PipelineCheckpoints):
 
     def _trains_few_weights(self) -> bool:
         """Collective: ranks count quantized weights differently, so rank 0 decides."""
-        assert self.strategy.lightning_module is not None
-        parameters = list(self.strategy.lightning_module.parameters())
+        parameters = list(self.strategy._module.parameters())
         trained = sum(p.numel() for p in parameters if p.requires_grad)
         return self.strategy.broadcast(trained <= max(FEW_WEIGHTS, sum(p.numel() for p in parameters) / 10))
 
     def _collect(self, own: State) -> State:
         """Return the state dict of all stages on rank 0, with the weights of the others in a mapped file. Collective."""
         s = self.strategy
-        assert s.lightning_module is not None
         with s._name_failed_rank("weights for a checkpoint"):
             if s.global_rank:
                 self._send_changed(own)
                 return own
             # The folder for temporary files may be in memory.
-            folder = s.lightning_module.trainer.default_root_dir
+            folder = s._module.trainer.default_root_dir
             if not os.access(folder, os.W_OK):
                 folder = tempfile.gettempdir()
             for rank in range(1, s.world_size):
-                self._received |= _receive(rank, s.lightning_module.state_dict(), folder)
+                self._received |= _receive(rank, s._module.state_dict(), folder)
             return own | self._received
 
     def _send_changed(self, state: State) -> None:
@@ -146,8 +143,7 @@ class OwnStageCheckpoints(PipelineCheckpoints):
     def load(self, path: Any, read: Callable[[Any], State]) -> State:
         """Read this rank's file. The main file is sent only to evaluate on another number of ranks. Collective."""
         s = self.strategy
-        assert s.lightning_module is not None
-        fitting = s.lightning_module.trainer.state.fn == TrainerFn.FITTING
+        fitting = s._module.trainer.state.fn == TrainerFn.FITTING
         found = s.store.find(path, read, KEY, "ranks")
         pointer = found.entry or {}
         if not pointer.get("own_stages"):

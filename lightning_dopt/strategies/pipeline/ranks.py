@@ -16,7 +16,7 @@ from lightning_dopt.checkpoints.rng import portable_state, set_portable_state
 from lightning_dopt.comm import ProcessGroupWorld, plain
 from lightning_dopt.comm.mesh import Mesh
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.lightning import SIGTERMException, TrainerFn
+from lightning_dopt.lightning import LightningModule, SIGTERMException, TrainerFn
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.base.collectives import Collectives
 from lightning_dopt.strategies.local_learning.heads import Heads
@@ -58,6 +58,11 @@ class PipelineRanks(Collectives):
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """All ranks of a pipeline read the same batches: they are one replica."""
         return {"num_replicas": self._pipelines, "rank": self.global_rank // (self.world_size // self._pipelines)}
+
+    @property
+    def _module(self) -> LightningModule:
+        assert self.lightning_module is not None
+        return self.lightning_module
 
     @property
     def _pipelines(self) -> int:

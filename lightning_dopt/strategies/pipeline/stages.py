@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import compress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -20,14 +20,17 @@ from lightning_dopt.lowrank.crnet import CrossBlock
 from lightning_dopt.strategies.base.whole import broadcast_into, give_memory, tensors_of
 from lightning_dopt.strategies.local_learning.heads import Heads
 from lightning_dopt.strategies.pipeline.absent import Absent, empty_out, fill_in, is_absent, readable
-from lightning_dopt.strategies.pipeline.checks import NAME, PipelineOptions, own_names
+from lightning_dopt.strategies.pipeline.checks import NAME, own_names
 from lightning_dopt.strategies.pipeline.example import example_call
 from lightning_dopt.strategies.pipeline.runtime import Stage, cut
+
+if TYPE_CHECKING:
+    from lightning_dopt.strategies.pipeline.strategy import PipelineStrategy
 
 HOST = torch.device("cpu")
 
 
-def cut_module(options: PipelineOptions, module: LightningModule, count: int, device: torch.device) -> list[Stage]:
+def cut_module(options: PipelineStrategy, module: LightningModule, count: int, device: torch.device) -> list[Stage]:
     """Cut the network of a module into stages.
 
     Args:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 from torchmetrics import Metric
 
-from lightning_dopt._utils.patch import patch, patched
+from lightning_dopt._utils.patch import ignore, patch, patched
 from lightning_dopt._utils.random import forked_random
 from lightning_dopt._utils.tensors import tensors
 from lightning_dopt.comm import plain
@@ -27,7 +27,7 @@ from lightning_dopt.strategies.base.whole import WAY, wait_for_all
 from lightning_dopt.strategies.local_learning.attachment import unchanged_metrics
 from lightning_dopt.strategies.local_learning.heads import Heads
 from lightning_dopt.strategies.pipeline.absent import readable
-from lightning_dopt.strategies.pipeline.checks import NAME, PipelineOptions, number_of, own_names
+from lightning_dopt.strategies.pipeline.checks import NAME, number_of, own_names
 from lightning_dopt.strategies.pipeline.logs import StepLogs
 from lightning_dopt.strategies.pipeline.runtime import Pipeline, Replay, TorchPipeline
 from lightning_dopt.strategies.pipeline.runtime.batches import cut_batch, samples
@@ -39,6 +39,9 @@ from lightning_dopt.strategies.pipeline.runtime.shares import Loss, LossShares, 
 from lightning_dopt.strategies.pipeline.runtime.trace import Unchanged
 from lightning_dopt.strategies.pipeline.stages import StagesOfModule
 from lightning_dopt.strategies.pipeline.traces import without_traces
+
+if TYPE_CHECKING:
+    from lightning_dopt.strategies.pipeline.strategy import PipelineStrategy
 
 Undo = Callable[[], object]
 _ADVICE = (
@@ -74,7 +77,7 @@ class StagedStep:
     def __init__(
         self,
         module: LightningModule,
-        options: PipelineOptions,
+        options: PipelineStrategy,
         parts: StagesOfModule,
         timeout: timedelta,
         fitting: bool,
@@ -188,10 +191,7 @@ class StagedStep:
     def _rehearse(self, output: Any, part: Any) -> Tensor:
         """The loss of a made-up output, which leaves no trace in the module."""
         assert self.replay is not None
-        with (
-            patched(self.replay, on_log=lambda *_, **__: None),
-            without_traces(self.module),
-        ):
+        with patched(self.replay, on_log=ignore), without_traces(self.module):
             return self.replay.loss(output, part)
 
     def loss(self, output: Tensor, part: Any) -> Tensor:
@@ -206,7 +206,7 @@ class StagedStep:
     def own_loss(self, output: Tensor, part: Any) -> Tensor:
         """The loss of a micro-batch behind an auxiliary head; nothing is logged."""
         assert self.replay is not None
-        self.replay.on_log = lambda *_, **__: None
+        self.replay.on_log = ignore
         with unchanged_metrics(self.module):
             return self.replay.loss(output, part)
 

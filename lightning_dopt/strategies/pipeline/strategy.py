@@ -204,8 +204,7 @@ class PipelineStrategy(PipelineEvaluation):
         Raises:
             ValueError: a module that cannot be cut or replayed, a callback or an optimizer that needs the whole model.
         """
-        module, fitting = self.lightning_module, trainer.state.fn == TrainerFn.FITTING
-        assert module is not None
+        module, fitting = self._module, trainer.state.fn == TrainerFn.FITTING
         assert self.accelerator is not None
         self.accelerator.setup(trainer)
         if fitting:
@@ -291,8 +290,7 @@ class PipelineStrategy(PipelineEvaluation):
     def setup_optimizers(self, trainer: Any) -> None:
         """Create the optimizers of the whole model; parameters of other ranks never have a gradient."""
         super().setup_optimizers(trainer)
-        module, parts = self.lightning_module, self.parts
-        assert module is not None
+        module, parts = self._module, self.parts
         assert parts is not None
         checks.check_optimizers(self.optimizers, list(module.parameters()))
         for optimizer in self.optimizers:
@@ -378,7 +376,6 @@ class PipelineStrategy(PipelineEvaluation):
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Step an optimizer with the parameters of this rank's stages."""
         assert self.pipeline is not None
-        assert self.lightning_module is not None
         if self.replicas is not None:
             if clips_for(self._trainer, self.replicas.engine.plan):
                 closure = partial(self._then_clip, closure, optimizer)
@@ -390,7 +387,7 @@ class PipelineStrategy(PipelineEvaluation):
         self.steps += 1
         idle = self.staged.idle if self.staged is not None else None
         shares = {"pipeline/idle": idle} if idle is not None else {}
-        log_ledger(self.lightning_module, self.pipeline.ledger, self.steps, shares)
+        log_ledger(self._module, self.pipeline.ledger, self.steps, shares)
         return out
 
     # ------------------------------------------------------------------ end

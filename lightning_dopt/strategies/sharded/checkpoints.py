@@ -48,8 +48,7 @@ class ShardedCheckpoints:
 
     def end(self) -> None:
         """Keep this rank's state at the end of training for checkpoints that are saved later."""
-        module = self.strategy.lightning_module
-        assert module is not None
+        module = self.strategy._module
         self.resume.on_train_end(module.trainer)
         self._final_buffers = copied(_saved_buffers(module))
 
@@ -92,12 +91,11 @@ class ShardedCheckpoints:
 
     def _own_state(self, checkpoint: State) -> State:
         s = self.strategy
-        assert s.lightning_module is not None
         return {
-            "resume": self.resume.save_state(s.lightning_module.trainer),
+            "resume": self.resume.save_state(s._module.trainer),
             "loops": checkpoint["loops"],
             "ledger": s.ledger.state_dict(),
-            "buffers": self._final_buffers or _saved_buffers(s.lightning_module),
+            "buffers": self._final_buffers or _saved_buffers(s._module),
         }
 
     def load(self, path: Any, read: Callable[[Any], State]) -> State:
@@ -108,8 +106,7 @@ class ShardedCheckpoints:
             read: Loads from a local path. Collective.
         """
         s = self.strategy
-        module = s.lightning_module
-        assert module is not None
+        module = s._module
         s.store.all_load = True  # shards are always loaded by all ranks
         self._own = None
         disks, leader = s.store.writers(), s.local_rank == 0
@@ -136,8 +133,7 @@ class ShardedCheckpoints:
 
     def _other_weights(self, local: str, path: str) -> State | None:
         """The whole weights of a checkpoint with other keys than the module's, which its hooks will change back."""
-        assert self.strategy.lightning_module is not None
-        own = set(self.strategy.lightning_module.state_dict())
+        own = set(self.strategy._module.state_dict())
         if os.path.isdir(local):
             saved = folders.weight_names(local)
             # Entries that are dictionaries, such as extra state, are stored by their keys.
@@ -151,18 +147,16 @@ class ShardedCheckpoints:
         s = self.strategy
         mine, same_nodes = self._own or ({}, False)
         self._own = None
-        assert s.lightning_module is not None
-        s.lightning_module.load_state_dict(state, strict=strict)
+        s._module.load_state_dict(state, strict=strict)
         if s._nodes is not None and same_nodes:
-            s._nodes.restore(mine, s.optimizers, s.lightning_module)
-        for name, buffer in _saved_buffers(s.lightning_module).items():
+            s._nodes.restore(mine, s.optimizers, s._module)
+        for name, buffer in _saved_buffers(s._module).items():
             if name in mine.get("buffers", ()):
                 buffer.copy_(mine["buffers"][name])
 
     def _restore_own(self, main: Main, entry: State, checkpoint: State) -> None:
         """Add this rank's file. It may hold only the state of ``between``."""
         s, nodes = self.strategy, entry.get("nodes") or {}
-        assert s.lightning_module is not None
         tag, size = entry.get("ranks", nodes.get("tag")), entry.get("world_size", nodes.get("ranks"))
         mine, absent = s.store.read_own(main, str(tag)) if size == s.world_size else (None, [])
         same_nodes = s._nodes is not None and (size, nodes.get("node_size")) == (s.world_size, s._nodes.node_size)

@@ -7,11 +7,10 @@ from typing import Any
 
 import torch
 
-from lightning_dopt.comm import outside
 from lightning_dopt.strategies.sharded import guards
 from lightning_dopt.strategies.sharded.runtime import _private
 from lightning_dopt.strategies.sharded.split.parameters import is_replicated
-from lightning_dopt.strategies.sharded.start import gathered_bytes, shard_of
+from lightning_dopt.strategies.sharded.start import gathered, shard_of
 
 
 @cache
@@ -30,14 +29,7 @@ def _write(tensor: Any, key: Any, value: Any) -> bool:
     mesh = tensor.device_mesh
     guards.wait_or_refuse("a write to a part of a sharded tensor", mesh.get_group(mesh.ndim - 1))
     with torch.no_grad():
-        whole = _whole(tensor)
-        whole[tuple(map(_whole, key)) if isinstance(key, tuple) else _whole(key)] = _whole(value)
+        whole = gathered(tensor)
+        whole[tuple(map(gathered, key)) if isinstance(key, tuple) else gathered(key)] = gathered(value)
         tensor.copy_(shard_of(whole, tensor))
     return True
-
-
-def _whole(value: Any) -> Any:
-    if not hasattr(value, "to_local"):
-        return value
-    outside.count(gathered_bytes(value))
-    return value.detach().full_tensor()

@@ -81,6 +81,14 @@ def gathered_bytes(tensor: Any) -> int:
     return 0 if is_replicated(tensor) else int(tensor.to_local().nbytes * (tensor.device_mesh.size() - 1))
 
 
+def gathered(value: Any) -> Any:
+    """Return a tensor with all its elements, and count the bytes of that. Collective if the value is sharded."""
+    if not hasattr(value, "to_local"):
+        return value
+    outside.count(gathered_bytes(value))
+    return value.detach().full_tensor()
+
+
 def shard_of(whole: Tensor, parameter: Any) -> Tensor:
     """This rank's shard of a whole value of a parameter. Nothing is sent."""
     from torch.distributed.tensor import distribute_tensor

@@ -11,8 +11,8 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_dopt._utils.patch import patched
-from lightning_dopt.comm import outside
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.lightning import LightningModule
 from lightning_dopt.strategies.base.whole import WholeModel, tensors_of
 from lightning_dopt.strategies.sharded import _lightning, guards
 from lightning_dopt.strategies.sharded.calls import Calls
@@ -25,7 +25,7 @@ from lightning_dopt.strategies.sharded.split.tensor import TensorSplit
 from lightning_dopt.strategies.sharded.start import (
     UNEQUAL_CHANGES,
     LateLoads,
-    gathered_bytes,
+    gathered,
     sharded_parameters,
     share,
     take_values,
@@ -47,14 +47,17 @@ class ShardedSteps(WholeModel):
     """With ``split="experts"``, after ``setup``: its ``chunks`` are the number in use, its ``seconds`` the profile."""
 
     @property
-    def _loads(self) -> LateLoads:
+    def _module(self) -> LightningModule:
         assert self.lightning_module is not None
-        return LateLoads.of(self.lightning_module)
+        return self.lightning_module
+
+    @property
+    def _loads(self) -> LateLoads:
+        return LateLoads.of(self._module)
 
     @property
     def _calls(self) -> Calls:
-        assert self.lightning_module is not None
-        return Calls.of(self.lightning_module)
+        return Calls.of(self._module)
 
     # ------------------------------------------------------------------ steps
 
@@ -106,8 +109,7 @@ class ShardedSteps(WholeModel):
         """
         guards.refuse_sharded_loss(closure_loss)
         self._calls.end_forward(closure_loss)
-        module = self.lightning_module
-        assert module is not None
+        module = self._module
         usual = module.backward
 
         def backward(*args: Any, **kwargs: Any) -> None:
@@ -239,8 +241,7 @@ class ShardedSteps(WholeModel):
 
     @override
     def _gather_model(self, device: torch.device) -> dict[str, Tensor]:
-        module = self.lightning_module
-        assert module is not None
+        module = self._module
         self._loads.follow()
         values = {}
         with nullcontext() if self._nodes is None else self._nodes.mean():
@@ -248,8 +249,7 @@ class ShardedSteps(WholeModel):
             for name, tensor in tensors_of(module):
                 value = sharded.get(name, tensor).detach()
                 if hasattr(value, "to_local"):
-                    outside.count(gathered_bytes(value))
-                    value = value.to(self.root_device).full_tensor()
+                    value = gathered(value.to(self.root_device))
                 values[name] = value.to(device, copy=True)
         share([values[name] for name, _ in module.named_buffers()], device)
         return values
@@ -257,14 +257,12 @@ class ShardedSteps(WholeModel):
     @contextmanager
     @override
     def _ordinary_module(self) -> Iterator[None]:
-        assert self.lightning_module is not None
-        split = TensorSplit.of(self.lightning_module)
-        with nullcontext() if split is None else split.ordinary(), without_sharding(self.lightning_module, __package__):
+        split = TensorSplit.of(self._module)
+        with nullcontext() if split is None else split.ordinary(), without_sharding(self._module, __package__):
             yield
 
     @override
     def _take_values(self, values: Mapping[str, Tensor]) -> None:
-        assert self.lightning_module is not None
-        take_values(self.lightning_module, values, sharded_parameters(self.lightning_module))
+        take_values(self._module, values, sharded_parameters(self._module))
         if self._loads.watches:
             self._loads.watch()

@@ -261,8 +261,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         Raises:
             ValueError: ``wrap`` or ``after_forward`` for a module that shards itself; a unit with several dtypes.
         """
-        module, fitting = self.lightning_module, trainer.state.fn == TrainerFn.FITTING
-        assert module is not None
+        module, fitting = self._module, trainer.state.fn == TrainerFn.FITTING
         if fitting:
             guards.refuse_callbacks(trainer.callbacks)
             guards.refuse_sparse_gradients(module)
@@ -359,8 +358,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         super().setup_environment()
         forget_meshes()
         if self._nodes is not None and self._tensor is None:
-            assert self.lightning_module is not None
-            self._device_mesh = self.lightning_module._device_mesh = self._nodes.mesh(self.root_device)
+            self._device_mesh = self._module._device_mesh = self._nodes.mesh(self.root_device)
 
     @property
     @override
@@ -397,7 +395,6 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Step an optimizer, with messages between nodes before and after; the next forward draws new random numbers."""
         assert self._counter is not None
-        assert self.lightning_module is not None
         closure = self._with_all_gradients(closure)
         if self.driver is not None:
             closure = self.driver.wrap(closure, optimizer)
@@ -411,8 +408,8 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         if self._tensor is not None and self.steps % drift.EVERY == 0:
             self._tensor.unite()
         self._counter.step = self.steps
-        if self._trains or self.lightning_module.automatic_optimization:  # not in a hook at the end of an epoch
-            log_ledger(self.lightning_module, self.ledger, self.steps)
+        if self._trains or self._module.automatic_optimization:  # not in a hook at the end of an epoch
+            log_ledger(self._module, self.ledger, self.steps)
         return out
 
     @override
@@ -450,7 +447,7 @@ class ShardedStrategy(ShardedSteps, ModelParallelStrategy):
         self._refuse_within_whole_model()
         if self.interrupted:
             return {}
-        self._count_gathered(self.lightning_module.parameters() if self.lightning_module is not None else ())
+        self._count_gathered(self._module.parameters())
         with nullcontext(False) if self._nodes is None else self._nodes.mean() as swapped:
             state = super().lightning_module_state_dict()
             # Views would show the node's own weights after the block.

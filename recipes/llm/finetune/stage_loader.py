@@ -19,10 +19,10 @@ from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.strategies.pipeline.absent import empty_out
 from lightning_dopt.strategies.pipeline.runtime import Stage, make_program
 from lightning_dopt.strategies.pipeline.runtime.activations import Activations
-from lightning_dopt.strategies.pipeline.runtime.families import family_units
 from lightning_dopt.strategies.pipeline.runtime.family_check import check_found
 from lightning_dopt.strategies.pipeline.runtime.found import INSTEAD, FoundFamily, find_family
 from lightning_dopt.strategies.pipeline.runtime.found_stage import found_stages
+from lightning_dopt.strategies.pipeline.runtime.registered import family_units
 from lightning_dopt.tools import release_freed_memory
 
 from ..._common.data_sharing import gather, on_every_rank

@@ -471,8 +471,8 @@ def test_refused_when_training_starts() -> None:
         ]
 
     expected = [
-        "PipelineStrategy: ByHand optimizes by hand, but stages need automatic optimization",
-        "PipelineStrategy: Classifier is compiled, but its step is run in two halves; compile its layers",
+        "PipelineStrategy: ByHand optimizes by hand, but a step in parts needs automatic optimization",
+        "PipelineStrategy: Classifier is compiled, but its step is run in parts; compile its layers",
         "PipelineStrategy(network='model'): 'scale' is outside of it and would not be trained",
         "PipelineStrategy(network='net'): Classifier has no such module",
         "PipelineStrategy(balance='time'): needs Classifier.example_input_array, an input of the network",

@@ -111,7 +111,8 @@ class AsyncGossip:
         self._lock = threading.Lock()  # for _states, which training and the background thread both change
         self._index = 0
         self._steps_at_start = 0
-        self._started = False
+        self.started = False
+        """Whether the object has a state: after the first :meth:`start` or :meth:`load_state_dict`."""
         self._since_step = 0
         self._states: list[PairState] = []
         self._bases: list[Tensor] = []
@@ -130,7 +131,7 @@ class AsyncGossip:
         """
         size = sum(lane.numel for lane in self.flat.lanes)
         # The maximum of a negated number gives the minimum.
-        mine = torch.tensor([self._index, int(self._started), -int(self._started), size, -size])
+        mine = torch.tensor([self._index, int(self.started), -int(self.started), size, -size])
         self._collective(lambda: dist.all_reduce(mine, dist.ReduceOp.MAX, group=self._exchange.group))
         index, any_started, all_started, largest, smallest = mine.tolist()
         if largest != -smallest:
@@ -144,13 +145,13 @@ class AsyncGossip:
     @torch.no_grad()
     @gathered
     def _prepare(self, time: float) -> None:
-        if not self._started:
+        if not self.started:
             for lane in self.flat.lanes:
                 start = lane.live.to("cpu", copy=True)
                 self._collective(lambda start=start: equal.share([start], 0, self._exchange.group))  # type: ignore[misc]
                 lane.live.copy_(start)
             self._states = [self.rule.begin(_vector(lane), time) for lane in self.flat.lanes]
-        self._started = True
+        self.started = True
         for k, lane in enumerate(self.flat.lanes):
             if self._bases and not torch.equal(self._bases[k], lane.live):
                 self._states[k] = self.rule.replace(self._states[k], _vector(lane))
@@ -257,11 +258,6 @@ class AsyncGossip:
         return self._exchange.running
 
     @property
-    def started(self) -> bool:
-        """Whether the object has a state: after the first :meth:`start` or :meth:`load_state_dict`."""
-        return self._started
-
-    @property
     def meetings(self) -> int:
         """Number of exchanges of this rank."""
         return self._exchange.meetings
@@ -316,7 +312,7 @@ class AsyncGossip:
                 own.duals.copy_(torch.stack([_flattened(lane, dual) for dual in state["duals"]]))
             lane.live.copy_(own.x)
         self._bases = [lane.live.clone() for lane in self.flat.lanes]
-        self._started = True
+        self.started = True
 
     def _by_name(self, vectors: list[Tensor]) -> dict[str, Tensor]:
         pairs = zip(self.flat.lanes, vectors, strict=False)  # an empty list gives an empty dictionary
@@ -327,7 +323,7 @@ class AsyncGossip:
             raise RuntimeError(f"AsyncGossip.{name}: call start() first")
 
     def _check_stopped(self, name: str) -> None:
-        if self.running or not self._started:
+        if self.running or not self.started:
             raise RuntimeError(f"AsyncGossip.{name}: call stop() first (and start() before that)")
 
     def _collective(self, call: Callable[[], Any]) -> None:

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from itertools import cycle
 from typing import Any
 
@@ -204,61 +204,3 @@ class Lighthouse(AbstractContextManager["Lighthouse"]):
     def __exit__(self, *_: object) -> None:
         """Shut the lighthouse down."""
         self._server.shutdown()
-
-
-def supervise(
-    command: Sequence[str],
-    n: int,
-    first: int = 0,
-    total: int | None = None,
-    lighthouse: str | None = None,
-    bind: str = "0.0.0.0:0",
-    host: str | None = None,
-    min_workers: int = 1,
-    wait: float = 60.0,
-    dead_after: float = 5.0,
-    max_restarts: int = 100,
-    spare: bool = True,
-    *,
-    own_gpu: bool = True,
-) -> int:
-    """Run workers ``first`` to ``first + n - 1`` of ``total`` until they finish, with a lighthouse unless one is given.
-
-    Args:
-        command: Command of each worker.
-        n: Number of workers to start on this machine.
-        first: Number of the first one.
-        total: Total number of workers on all machines; ``None`` means ``first + n``.
-        lighthouse: Address of a running lighthouse; ``None`` starts one.
-        bind: Address and port for the new lighthouse.
-        host: Name under which others reach this machine; ``None`` means its host name.
-        min_workers: Minimum number of members of a round.
-        wait: Seconds that a round waits for a worker that is alive but late.
-        dead_after: Seconds without a heartbeat after which a worker counts as failed.
-        max_restarts: Maximum number of restarts of each worker.
-        spare: See :class:`Workers`.
-        own_gpu: Whether each worker sees only one of the visible GPUs, in turn. ``False`` leaves the choice to the command.
-
-    Returns:
-        0 if the run finished, 1 if workers failed for good, 130 if it was interrupted.
-    """
-
-    def ended(signum: int, frame: object) -> None:
-        raise KeyboardInterrupt  # so that SIGTERM stops the workers, too
-
-    before = signal.signal(signal.SIGTERM, ended)
-    try:
-        own = Lighthouse(bind, min_workers, wait, dead_after, host) if lighthouse is None else None
-        with own if own is not None else nullcontext():
-            address = own.address if own is not None else str(lighthouse)
-            numbers, gpus = range(first, first + n), None if own_gpu else ()
-            workers = Workers(command, numbers, total or first + n, address, host, max_restarts, spare, gpus=gpus)
-            workers.log(f"lighthouse: {address}")
-            return workers.run()
-    except KeyboardInterrupt:
-        return 130
-    finally:
-        signal.signal(signal.SIGTERM, before)
-
-
-__all__ = ["Lighthouse", "Workers", "supervise"]

@@ -92,11 +92,11 @@ from .calls import Call
 from .checker import Report, check
 from .cut import cut
 from .engines import make_pipeline
-from .families import Family, register_family
 from .lazy import LazyClock, LazyLoader
 from .links import AQSGD, Clapping, Direct, Link
 from .pipeline import Pipeline, SimulatedPipeline
 from .program import Action, Program
+from .registered import Family, register_family
 from .replay import Replay
 from .schedules import Schedule, bitpipe, gpipe, interleaved, local, make_program, one_f_one_b
 from .stage import Stage, StageWithHead

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
@@ -13,7 +13,10 @@ from torch import Tensor, nn
 from lightning_dopt._utils.patch import patched
 from lightning_dopt._utils.random import forked_random
 
-from .families import Family, block_stages
+from .found import FoundFamily, find_family
+from .found_stage import found_stages
+from .registered import Family, is_of_transformers, registered_stages
+from .stage import Stage
 
 _LENGTHS = (32, 64, 96)
 """The bytes follow a parabola, since attention may keep a number for each pair of tokens. Three short rows determine it."""
@@ -44,7 +47,7 @@ class Activations:
         block = self._model.get_submodule(self._family.blocks)[number]
         kind = type(block), tuple(parameter.shape for parameter in block.parameters())
         if kind not in self._parabolas:
-            stage = block_stages(self._model, self._family, [unit, unit + 1])[1]
+            stage = _block_stages(self._model, self._family, [unit, unit + 1])[1]
             measured = [self._measure(stage, each) for each in _LENGTHS]
             self._parabolas[kind] = np.polyfit(_LENGTHS, measured, 2).clip(min=0).tolist()
         of_pair, of_token, fixed = self._parabolas[kind]
@@ -78,3 +81,12 @@ class Activations:
         for tensor in tensors.values():
             storages.pop(tensor.untyped_storage().data_ptr(), None)
         return sum(tensor.untyped_storage().nbytes() for tensor in storages.values())
+
+
+def _block_stages(model: nn.Module, family: Family, starts: Sequence[int]) -> list[Stage]:
+    """Cut a model before the units with these indices."""
+    if isinstance(family, FoundFamily):
+        return [*found_stages(family, starts)]
+    if is_of_transformers(model):
+        return [*found_stages(find_family(model), starts)]
+    return [*registered_stages(model, family, starts)]

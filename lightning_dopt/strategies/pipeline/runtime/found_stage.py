@@ -89,10 +89,6 @@ class FoundStage(Stage):
     def finish(self, output: Tensor) -> Any:
         return output if self.family.output is None else self.family.output(output)
 
-    @override
-    def model_name(self, name: str) -> str:
-        return name.partition(".")[2]
-
     def _completed(self, call: Call) -> Call:
         if call.needs_all_blocks:
             raise RefusalError(f"no stage of a pipeline has all blocks; leave {call.needs_all_blocks} out of the call")

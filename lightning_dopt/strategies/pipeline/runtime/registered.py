@@ -115,10 +115,6 @@ class BlockStage(Stage):
         """Convert the output of the last stage to the model's return value."""
         return output if self.output is None else self.output(output)
 
-    def model_name(self, name: str) -> str:
-        """Strip ``"model."``, the attribute that holds the model in this stage."""
-        return name.partition(".")[2]
-
 
 class _Zero(nn.Module):
     """Stands for a module with an output that an earlier stage has added."""

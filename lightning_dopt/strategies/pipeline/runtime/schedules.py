@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Literal, get_args
 
 from lightning_dopt._utils.checks import check_choice, check_int
@@ -69,11 +69,7 @@ def gpipe(ranks: int, microbatches: int) -> Program:
         ValueError: An argument below 1.
     """
     _check("gpipe", ranks, microbatches)
-    orders = [
-        [Action("forward", r, m) for m in range(microbatches)] + [Action("backward", r, m) for m in range(microbatches)]
-        for r in range(ranks)
-    ]
-    return Program.of("gpipe", [range(ranks)], microbatches, orders)
+    return _alternating("gpipe", microbatches, [microbatches] * ranks)
 
 
 def one_f_one_b(ranks: int, microbatches: int) -> Program:
@@ -85,7 +81,7 @@ def one_f_one_b(ranks: int, microbatches: int) -> Program:
         ValueError: An argument below 1.
     """
     _check("one_f_one_b", ranks, microbatches)
-    return _alternating("1f1b", ranks, microbatches, 1)
+    return _alternating("1f1b", microbatches, range(ranks - 1, -1, -1))
 
 
 def eager_one_f_one_b(ranks: int, microbatches: int) -> Program:
@@ -97,16 +93,17 @@ def eager_one_f_one_b(ranks: int, microbatches: int) -> Program:
         ValueError: An argument below 1.
     """
     _check("eager_one_f_one_b", ranks, microbatches)
-    return _alternating("eager_1f1b", ranks, microbatches, 2)
+    return _alternating("eager_1f1b", microbatches, range(2 * ranks - 2, -1, -2))
 
 
-def _alternating(name: str, ranks: int, microbatches: int, lead: int) -> Program:
+def _alternating(name: str, microbatches: int, warmups: Sequence[int], own_losses: bool = False) -> Program:
+    """One stage on each rank, which alternates forward and backward passes after its number of forward passes."""
     orders = []
-    for r in range(ranks):
+    for r, warmup in enumerate(warmups):
         forwards = [Action("forward", r, m) for m in range(microbatches)]
         backwards = [Action("backward", r, m) for m in range(microbatches)]
-        orders.append(list(_alternate(forwards, backwards, lead * (ranks - 1 - r))))
-    return Program.of(name, [range(ranks)], microbatches, orders)
+        orders.append(list(_alternate(forwards, backwards, warmup)))
+    return Program.of(name, [range(len(warmups))], microbatches, orders, own_losses)
 
 
 def interleaved(ranks: int, microbatches: int, chunks: int = 2) -> Program:
@@ -144,10 +141,7 @@ def local(ranks: int, microbatches: int) -> Program:
         ValueError: An argument below 1.
     """
     _check("local", ranks, microbatches)
-    orders = [
-        [Action(kind, r, m) for m in range(microbatches) for kind in ("forward", "backward")] for r in range(ranks)
-    ]
-    return Program.of("local", [range(ranks)], microbatches, orders, own_losses=True)
+    return _alternating("local", microbatches, [0] * ranks, own_losses=True)
 
 
 def bitpipe(ranks: int, microbatches: int) -> Program:

@@ -25,8 +25,8 @@ class Stage(nn.Module):
         self.names = tuple(names)
 
     def model_name(self, name: str) -> str:
-        """The name in the model of a parameter or buffer of this stage."""
-        raise NotImplementedError
+        """The name in the model of a parameter or buffer of this stage, which holds its part in one attribute."""
+        return name.partition(".")[2]
 
     def finish(self, output: Tensor) -> Any:
         """Convert the output of the last stage to the model's return value."""

@@ -40,10 +40,6 @@ class TracedStage(Stage):
         """Map the tensor that crosses the cut before this stage to the one that crosses the cut after it."""
         return self.graph(x)
 
-    def model_name(self, name: str) -> str:
-        """Strip ``"graph."``."""
-        return name.partition(".")[2]
-
 
 def split(model: nn.Module, graph: fx.Graph, starts: Sequence[int], example: Tensor | None) -> list[TracedStage]:
     """Build the stages that begin with the units at these indices."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -93,7 +93,7 @@ class Route:
         own = self.segments.cut(gradient, self.axis)
         send = {j: back._encode(self.segments.cut(gradient, self.axis, j)) for j in self.sources}
         received = back._exchange(send, dict.fromkeys(self.destinations, own.shape[self.axis]), own)()
-        return _sum(own, received.values())
+        return sum(received.values(), own.contiguous())
 
     def as_received(self, own: Tensor) -> Tensor:
         """Return this rank's segment as the others decode it."""
@@ -123,13 +123,6 @@ class Route:
             return {j: codec.decode(payloads[j], shapes[j], dtype, key(self.seed, j)) for j in shapes}
 
         return wait
-
-
-def _sum(first: Tensor, others: Iterable[Tensor]) -> Tensor:
-    total = first.clone(memory_format=torch.contiguous_format)
-    for other in others:
-        total += other
-    return total
 
 
 class Gather(torch.autograd.Function):

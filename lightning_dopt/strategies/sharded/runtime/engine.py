@@ -126,10 +126,8 @@ class ShardEngine(Engine):
     def before_step(self) -> Comm[None]:
         """See :meth:`Engine.before_step`."""
         self._known.forget()
-        if not self.begun:
-            yield from self._on_shards(super().before_step())
-        else:
-            yield from super().before_step()
+        comm = super().before_step()
+        yield from comm if self.begun else self._on_shards(comm)
 
     def on_gradients(self, scale: float | None = None, group: int = 0) -> Comm[None]:
         """See :meth:`Engine.on_gradients`."""

@@ -66,7 +66,7 @@ class Chunks:
         if any(isinstance(part, nn.modules.batchnorm._BatchNorm) and part.training for part in stack.modules()):
             self.refuse(name, "has a BatchNorm, which would see one chunk")
         # Positions are not cut, even if there are as many as samples.
-        positions = [value for key, value in arguments[1].items() if "position" in key and _has_dims(value, 1)]
+        positions = [v for key, v in arguments[1].items() if "position" in key and getattr(v, "ndim", 0) == 1]
         is_cut = tuple(
             isinstance(v, Tensor) and v.shape[:1] == first.shape[:1] and all(v is not p for p in positions)
             for v in values
@@ -118,10 +118,6 @@ class Chunks:
             else:
                 self.refuse(name, "returns a value without a batch dimension, such as its loss")
         return flat[0][1](joined)
-
-
-def _has_dims(value: Any, dims: int) -> bool:
-    return isinstance(value, Tensor) and value.dim() == dims
 
 
 def _tensors(output: Any) -> list[Tensor]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from itertools import takewhile
 from typing import Any, NoReturn
 
 from torch import nn
@@ -118,12 +119,8 @@ def _refuse(reason: str) -> NoReturn:
 
 def _common(*names: str) -> list[str]:
     """The path of the smallest module around some others."""
-    common = []
-    for steps in zip(*(name.split(".")[:-1] for name in names), strict=False):
-        if len(set(steps)) > 1:
-            break
-        common.append(steps[0])
-    return common
+    levels = zip(*(name.split(".")[:-1] for name in names), strict=False)
+    return [steps[0] for steps in takewhile(lambda steps: len(set(steps)) == 1, levels)]
 
 
 # ---------------------------------------------------------------------- styles
