@@ -25,15 +25,13 @@ class HostedForecast:
     Args:
         shapes: Of the trained weights.
         given: The options.
-        step_seconds: Of each machine.
     """
 
-    def __init__(self, shapes: Shapes, given: Any, step_seconds: float) -> None:
-        if not step_seconds:
+    def __init__(self, shapes: Shapes, given: Any) -> None:
+        if not given.step_seconds:
             raise BadInputError("--step_seconds=0 with --store host: must be above 0")
         self._shapes = shapes
         self._given = given
-        self._step_seconds = step_seconds
         self._weights = sum(math.prod(shape) for shape in shapes.values())
         up, down = _rate(given.mbit), _rate(given.down_mbit or given.mbit)
         self._lines = Lines(up, down, store_up=_rate(given.host_mbit), latency=TRIPS * 2e-3 * (given.ms or 0.0))
@@ -52,7 +50,7 @@ class HostedForecast:
             "bits of a change": str(run.rung.bits),
             "averaging": "one mean" if run.quarter.means else "all read all",
             "time": as_seconds(steps * run.step_seconds),
-            "  of it waiting": as_seconds(steps * (run.step_seconds - self._step_seconds)),
+            "  of it waiting": as_seconds(steps * (run.step_seconds - self._given.step_seconds)),
             "upload per machine": as_bytes(quarters * run.quarter.up),
             "download per machine": as_bytes(quarters * run.quarter.down),
             "sent by the host": as_bytes((machines - 1) * quarters * run.quarter.down),
@@ -62,13 +60,10 @@ class HostedForecast:
         return "\n".join([self._head(f"{machines} machines, {steps} steps"), "", *table, "", *self._advice()])
 
     def _of(self, machines: int, lines: Lines | None = None) -> RunForecast:
-        return traffic.forecast(lines or self._lines, machines, self._weights, self._step_seconds)
-
-    def _capacity(self) -> int:
-        return traffic.capacity(self._lines, self._weights, self._step_seconds)
+        return traffic.forecast(lines or self._lines, machines, self._weights, self._given.step_seconds)
 
     def _advice(self) -> list[str]:
-        machines, most = self._given.n, self._capacity()
+        machines, most = self._given.n, traffic.capacity(self._lines, self._weights, self._given.step_seconds)
         amount = f"{most} or more" if most == traffic.MOST else str(most)
         advice = f"these lines are fastest with {amount} machines"
         if self._of(most).speedup < 1:
@@ -82,7 +77,7 @@ class HostedForecast:
         given = self._given
         link = f"{given.mbit:g} Mbit/s up, {given.down_mbit or given.mbit:g} down" if given.mbit else "unlimited upload"
         host = f"{given.host_mbit:g} Mbit/s" if given.host_mbit else "without limit"
-        return f"{model_size(self._shapes)}, {run} of {as_seconds(self._step_seconds)}, {link}; the host sends {host}"
+        return f"{model_size(self._shapes)}, {run} of {as_seconds(given.step_seconds)}, {link}; the host sends {host}"
 
 
 def _rate(mbit: float | None) -> float:

@@ -36,7 +36,7 @@ def simulate_store(plan: Plan, shapes: Shapes, given: Any) -> str:
     """Describe the cost of a plan between sites."""
     _check(given)
     if given.store == HOST:
-        return HostedForecast(shapes, given, _step_seconds(given)).simulate(plan)
+        return HostedForecast(shapes, given).simulate(plan)
     cost, prices = _forecast(plan, shapes, given), _prices(given)
     day = 86400 / cost.seconds
     rows = {
@@ -66,11 +66,7 @@ def _check(given: Any) -> None:
 def _forecast(plan: Plan, shapes: Shapes, given: Any) -> StoreForecast:
     up, down = (mbit * 125_000 if mbit else math.inf for mbit in (given.mbit, given.down_mbit or given.mbit))
     link = bucket_lines(up, down, 2e-3 * (given.ms or 0.0) + SERVICE_SECONDS)
-    return forecast_sites(plan, given.n, shapes, given.steps, link, _step_seconds(given), bills=given.store != "folder")
-
-
-def _step_seconds(given: Any) -> float:
-    return 0.1 if given.step_seconds is None else float(given.step_seconds)
+    return forecast_sites(plan, given.n, shapes, given.steps, link, given.step_seconds, bills=given.store != "folder")
 
 
 def _prices(given: Any) -> Prices:
@@ -80,5 +76,5 @@ def _prices(given: Any) -> Prices:
 
 def _head(shapes: Shapes, given: Any) -> str:
     link = f"{given.mbit:g} Mbit/s up, {given.down_mbit or given.mbit:g} down" if given.mbit else "unlimited upload"
-    steps = f"{given.steps} steps of {as_seconds(_step_seconds(given))}"
+    steps = f"{given.steps} steps of {as_seconds(given.step_seconds)}"
     return f"{model_size(shapes)}, {given.n} machines, {steps}, {link}; ${_prices(given).gigabyte:g} per GB ({given.store})"
