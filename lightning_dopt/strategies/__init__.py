@@ -9,11 +9,10 @@ from typing import Any
 from lightning_dopt import plans
 from lightning_dopt._utils.part import needed_arguments
 from lightning_dopt.lightning import StrategyRegistry, _private, other_package
-from lightning_dopt.strategies.asynchronous.gossip import AsyncGossipStrategy
-from lightning_dopt.strategies.asynchronous.local import AsyncLocalStrategy
+from lightning_dopt.processes import launcher
+from lightning_dopt.strategies.asynchronous import AsyncGossipStrategy, AsyncLocalStrategy
 from lightning_dopt.strategies.base import BaseStrategy
-from lightning_dopt.strategies.bilevel import BilevelStrategy, DSOBAStrategy, SparkleStrategy
-from lightning_dopt.strategies.bilevel.module import BilevelModule
+from lightning_dopt.strategies.bilevel import BilevelModule, BilevelStrategy, DSOBAStrategy, SparkleStrategy
 from lightning_dopt.strategies.compression import (
     CompressedDDPStrategy,
     DeMoStrategy,
@@ -195,7 +194,8 @@ def register() -> None:
     """Register the names for ``Trainer(strategy=...)``, most of them also with the suffix ``_notebook``."""
     other_package.watch(_is_ours)
     folders.let_modules_load_folders()
-    _private.before_each_fit(foreign.check_strategy)
+    if launcher.is_launched():
+        _private.before_each_fit(foreign.check_strategy)
     for name, row in _TABLE.items():
         text = row.description or (plans.published()[name].__doc__ or "").partition("\n")[0]
         if name not in StrategyRegistry:
