@@ -99,8 +99,9 @@ class InnerSteps:
         # Senders share this set, so it is changed in place.
         self.tables.clear()
         self.tables.update(tables)
-        for optimizer in known if self._is_table else ():
-            self._add_hooks(optimizer)
+        if self._is_table:
+            for optimizer in known:
+                self._add_hooks(optimizer)
 
     @property
     def table_factor(self) -> float:

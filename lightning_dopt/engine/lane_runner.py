@@ -17,8 +17,8 @@ from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.gossip_pull import GossipPull
 from lightning_dopt.engine.outer_step import OuterStep
 from lightning_dopt.engine.rounded import RoundedChannel
-from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.storage import Storage, parts
+from lightning_dopt.engine.two_levels import TwoLevelChannel
 from lightning_dopt.flat import stacks
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.outer import pooled
@@ -295,7 +295,7 @@ class LaneRunner:
     def _shape(self, message: Tensor) -> None:
         """Shape the changes in a message. Ranks of a site that have equal changes divide the tensors among them."""
         changes = {field.name: field.of(message) for field in self.lane.fields}
-        if not (self.equal_in_site and isinstance(self.channel, SiteChannel)):
+        if not (self.equal_in_site and isinstance(self.channel, TwoLevelChannel)):
             self.sync.shape(changes, self.sender, self.optimizer)
             return
         # The channel begins with an exact mean inside the site, which puts the parts together at no further cost.

@@ -14,7 +14,7 @@ from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.engine.by_neighbor import NeighborChannel, needs_copies
 from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.flight import Flight
-from lightning_dopt.engine.sites import SiteChannel, in_two_levels, over_all, share_of
+from lightning_dopt.engine.two_levels import TwoLevelChannel, in_two_levels, over_all, share_of
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.plan import Sync
 from lightning_dopt.sync.two_levels import between_machines
@@ -48,7 +48,7 @@ def make_channel(
         others = world.counterparts(size)
         own = share_of(lane, size)
         between = make_channel(among_sites, own, others, seed, label, share, checksum, shared_memory=shared_memory)
-        return SiteChannel(sync, lane, world, seed, label, inside, between)
+        return TwoLevelChannel(sync, lane, world, seed, label, inside, between)
     compressor, _ = as_compressor(sync.codec)
     kind: type[Channel] = Channel
     if compressor.codecs:

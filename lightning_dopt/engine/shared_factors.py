@@ -17,7 +17,7 @@ from lightning_dopt.compress._held import Held
 from lightning_dopt.compress.memory import ErrorFeedback
 from lightning_dopt.engine.channel import Channel, RoundWire
 from lightning_dopt.engine.channel_state import Tensors
-from lightning_dopt.engine.sites import share_of
+from lightning_dopt.engine.two_levels import share_of
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.plan import Sync
 

@@ -12,8 +12,8 @@ from lightning_dopt.corrections import MatrixStep
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.resolved import resolved
-from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.engine.two_levels import TwoLevelChannel
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.bilevel.runtime.plan import BilevelPlan
 
@@ -134,7 +134,7 @@ def _with_present_lanes(state: State, engine: Engine) -> State:
 
 def _is_newly_divided(state: State, runner: SyncRunner, lane: LaneRunner, plan: Plan) -> bool:
     """Return whether the ranks of a machine now divide a message that each of them has kept whole."""
-    if not isinstance(lane.channel, SiteChannel):
+    if not isinstance(lane.channel, TwoLevelChannel):
         return False
     if plan.has_one_sender:
         return runner.sync.what.slot == "gradients" and not state.get("gradients_in_shares")

@@ -12,7 +12,7 @@ from lightning_dopt.comm import lockstep
 from lightning_dopt.engine.codec_ladder import CODECS, CodecLadder
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.engine.shared_factors import SharedFactorsChannel
-from lightning_dopt.engine.sites import SiteChannel
+from lightning_dopt.engine.two_levels import TwoLevelChannel
 from lightning_dopt.topology import Hierarchical, OnePeerExponential, Ring
 from tests.support.device_plans import PARTS, accepted, plan_of, world_size
 from tests.support.published_plans import MADE
@@ -58,7 +58,9 @@ def leaving(run, ranks):
 def has_gradients_in_shares(run):
     engine = run.engines[0]
     channels = [lane.channel for runners in engine.gradients for each in runners for lane in each.runner.lanes]
-    return engine.plan.has_one_sender and any(isinstance(each, SiteChannel | SharedFactorsChannel) for each in channels)
+    return engine.plan.has_one_sender and any(
+        isinstance(each, TwoLevelChannel | SharedFactorsChannel) for each in channels
+    )
 
 
 def machines_for(plan):

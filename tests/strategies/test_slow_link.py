@@ -182,6 +182,24 @@ def test_one_rank():
 
 
 @pytest.mark.slow
+def test_longer_inner_steps_resume_exactly_within_a_round_and_hide_from_the_schedule(tmp_path):
+    def fit(folder, resume=None, **options):
+        module = Regressor(optimizer=functools.partial(torch.optim.AdamW, lr=0.01), decay=0.9)
+        saves = ModelCheckpoint(tmp_path / folder, "{step}", every_n_train_steps=11, save_top_k=-1)
+        made = trainer(SlowLinkStrategy(8, **options), 3, max_steps=20, limit_val_batches=0, callbacks=[saves])
+        made.fit(module, regression(128), ckpt_path=resume)
+        assert made.optimizers[0].param_groups[0]["lr"] == pytest.approx(0.01 * 0.9**20)
+        return flat(module)
+
+    def job(rank):
+        return fit("whole"), fit("resumed", tmp_path / "whole/step=11.ckpt"), fit("usual", scale_tables=False)
+
+    for whole, resumed, usual in on_ranks(job, 3):
+        assert torch.equal(whole, resumed)
+        assert not torch.allclose(whole, usual)
+
+
+@pytest.mark.slow
 @pytest.mark.smoke
 def test_a_trainer_says_what_it_takes_and_resumes_on_that_rung(tmp_path):
     def fit(resume=None):

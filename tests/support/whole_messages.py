@@ -2,7 +2,7 @@
 
 from unittest import mock
 
-from lightning_dopt.engine import sites
+from lightning_dopt.engine import two_levels
 from lightning_dopt.engine.build import Builder
 
 
@@ -11,4 +11,4 @@ def whole_gradients():
 
 
 def whole_gossip():
-    return mock.patch.object(sites, "_mixes_shares", return_value=False)
+    return mock.patch.object(two_levels, "_mixes_shares", return_value=False)

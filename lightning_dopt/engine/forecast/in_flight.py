@@ -13,9 +13,9 @@ from lightning_dopt.engine.channel import Channel
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.replica_step import ReplicaStep
 from lightning_dopt.engine.rounded import RoundedChannel
-from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.storage import PART
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.engine.two_levels import TwoLevelChannel
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.outer.newton_schulz import scratch
 from lightning_dopt.sync.transport import is_plain
@@ -189,7 +189,7 @@ def _of_channel(channel: Channel) -> Need:
 
 def _of_exchange(channel: Channel) -> Need:
     """Return what an exchange needs besides its message. This follows the allocations of ``MessageExchange``."""
-    if isinstance(channel, SiteChannel):
+    if isinstance(channel, TwoLevelChannel):
         vector = _vector(channel.lane)
         between = _of_exchange(channel.between)
         share = vector // channel.inside.size

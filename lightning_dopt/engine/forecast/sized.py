@@ -30,8 +30,8 @@ from lightning_dopt.engine.link_fitter import LinkFitter
 from lightning_dopt.engine.placement import state_bytes
 from lightning_dopt.engine.rounded import RoundedChannel
 from lightning_dopt.engine.shared_times import SharedTimes
-from lightning_dopt.engine.sites import SiteChannel
 from lightning_dopt.engine.sync_runner import SyncRunner
+from lightning_dopt.engine.two_levels import TwoLevelChannel
 from lightning_dopt.flat.slots import FlatGradients, Handover, Lane
 from lightning_dopt.outer import pooled
 from lightning_dopt.plan import Plan, Sync
@@ -77,7 +77,7 @@ class SizedLane(LaneRunner):
             yield self.channel.averages_in.all_reduce(message, f"{label}/site")
         if self.world.size == 1:
             return _DONE
-        if isinstance(self.channel, SiteChannel):
+        if isinstance(self.channel, TwoLevelChannel):
             yield from self._in_sites(self.channel, round_)
             return _DONE
         exchanges = self.channel.exchanges
@@ -109,8 +109,8 @@ class SizedLane(LaneRunner):
         for _ in range(rounded_sum.hops(self.world.size)):
             yield self.world.gossip(nbytes, channel.sync.topology, 0, channel.label)
 
-    def _in_sites(self, channel: SiteChannel, round_: int) -> Comm[None]:
-        """Send everything that :meth:`SiteChannel.mix` sends."""
+    def _in_sites(self, channel: TwoLevelChannel, round_: int) -> Comm[None]:
+        """Send everything that :meth:`TwoLevelChannel.mix` sends."""
         label = f"{channel.label}/site"
         share = channel.between.lane
         yield channel.inside.all_reduce(torch.empty(self.lane.numel, dtype=share.message_dtype, device=META), label)
@@ -172,7 +172,7 @@ class SizedLane(LaneRunner):
     def transports(self) -> dict[str, int]:
         """Bytes of one exchange by transport, with the one in use first; between sites, if there are any."""
         channel = self.channel
-        if isinstance(channel, SiteChannel):
+        if isinstance(channel, TwoLevelChannel):
             channel = channel.between
         n = channel.world.size
         channel = channel.at(0)
@@ -196,7 +196,7 @@ class SizedLane(LaneRunner):
         """Bytes of the copies that a memory stores for neighbors: two for each neighbor, on the rank with most neighbors."""
         if not self.channel.state.by_neighbor:
             return 0
-        channel = self.channel.between if isinstance(self.channel, SiteChannel) else self.channel
+        channel = self.channel.between if isinstance(self.channel, TwoLevelChannel) else self.channel
         n = channel.world.size
         topology = channel.sync.topology
         period = topology.period(n)

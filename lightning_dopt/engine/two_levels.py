@@ -71,7 +71,7 @@ def share_of(lane: Lane, count: int) -> Lane:
     return Lane(lane.live.new_zeros(1).expand(length), [Field("share", 0, torch.Size([length]))])
 
 
-class SiteChannel(Channel):
+class TwoLevelChannel(Channel):
     """Takes the mean inside each site, mixes one share per rank between the sites, and gathers the shares inside.
 
     A message of ``p`` bytes and ``g`` ranks per site thus crosses between sites as ``g`` shares of ``p / g``.
