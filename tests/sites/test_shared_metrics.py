@@ -14,6 +14,7 @@ from torchmetrics.classification import BinaryAUROC, BinaryF1Score, BinaryPrecis
 from torchmetrics.regression import PearsonCorrCoef
 
 from lightning_dopt import SlowLinkStrategy
+from lightning_dopt.recipes.last_checkpoint import LastCheckpoint
 from lightning_dopt.sites.features.metrics import best, roster
 from tests.support.hosted_scripts import ddp, hosted
 
@@ -275,16 +276,53 @@ def test_frequent_validations_score_the_shared_model_and_are_no_plateau(tmp_path
         assert {batch.lr for batch in outcome.batches} == {0.01}
 
 
-def test_weights_that_a_callback_swaps_in_are_not_scored_as_one_model(tmp_path):
+def test_a_monitor_of_the_script_does_not_lose_patience_over_one_model(tmp_path):
+    class Stops(Callback):
+        monitor, patience = "val_loss", 1
+
+        def __init__(self):
+            self.scores = []
+
+        def on_validation_end(self, trainer, module):
+            if not trainer.sanity_checking:
+                self.scores.append(trainer.callback_metrics[self.monitor].item())
+
+    def script(machine):
+        stopper = Stops()
+        trainer = machine.trainer([stopper], max_epochs=8, strategy=SlowLinkStrategy(12, fragments=1))
+        trainer.fit(Net(), loader(16, 5 * machine.number), loader(16, 5 * machine.number))
+        return stopper.scores
+
+    for outcome in hosted(script, tmp_path):
+        assert outcome.result == list(dict.fromkeys(each.metrics["val_loss"] for each in outcome.validations))
+        assert len(outcome.result) < len(outcome.validations)
+
+
+def test_the_best_checkpoint_of_the_recipes_is_chosen_on_the_data_of_all_machines(tmp_path):
+    def script(machine):
+        saver = LastCheckpoint("saved", best="val_rising")
+        machine.trainer([saver], max_epochs=6).fit(Net(), loader(seed=machine.number), loader(16, machine.number))
+        return torch.load(saver.best_model_path, weights_only=False), saver.best_model_score.item()
+
+    saved, score = hosted(script, tmp_path, late=36)[0].result
+    assert saved["epoch"] >= 2
+    assert score == pytest.approx(saved["epoch"] + loss_of(saved["state_dict"], seeds=(0, 1)))
+
+
+@pytest.mark.parametrize("data_differ", [False, True])
+def test_averages_of_each_machine_are_ranked_only_on_the_same_data(tmp_path, data_differ):
     averaging = pytest.importorskip("lightning.pytorch.callbacks.weight_averaging")
 
     def script(machine):
-        path, score = best_of_fit(machine, machine.number, [averaging.WeightAveraging()], max_epochs=3)
+        path, score = best_of_fit(machine, machine.number * data_differ, [averaging.WeightAveraging()], max_epochs=3)
         saved = torch.load(path, weights_only=False)
-        return loss_of(saved["state_dict"], seeds=(0, 1)) + saved["epoch"], score.item()
+        return saved["epoch"], loss_of(saved["state_dict"], seeds=(0,)), score.item()
 
-    for outcome in hosted(script, tmp_path):
-        assert outcome.result[1] == pytest.approx(outcome.result[0])
+    host, other = hosted(script, tmp_path, check=False)
+    assert (host.status, other.status) == (0, int(data_differ))
+    assert ("RefusalError: ModelCheckpoint" in other.said) == data_differ
+    epoch, loss, score = host.result
+    assert (epoch, score) == (0, pytest.approx(loss))
 
 
 @pytest.mark.parametrize("dies", [False, True])

@@ -228,6 +228,41 @@ def test_a_slow_site_skips_steps_and_its_schedule_follows(tmp_path, monkeypatch)
     assert [record["counted"][0]["samples"] for record in records(files(tmp_path))[1:]] == [16, 8, 8]
 
 
+@pytest.mark.parametrize("stepped_by", ["epoch", "hand"])
+def test_schedulers_that_lightning_does_not_move_in_each_step_follow_a_joiner_too(tmp_path, stepped_by):
+    class Scheduled(Regressor):
+        def __init__(self):
+            super().__init__()
+            self.automatic_optimization = stepped_by == "epoch"
+            self.rates = {}
+
+        def training_step(self, batch, index):
+            self.rates[self.global_step] = self.optimizers().param_groups[0]["lr"]
+            loss = nn.functional.mse_loss(self.net(batch[0]), batch[1])
+            if not self.automatic_optimization:
+                self.zero_grad()
+                self.manual_backward(loss)
+                self.optimizers().step()
+                self.lr_schedulers().step()
+            return loss
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), 0.1)
+            return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)]
+
+    def rates(folder, steps):
+        alone(folder, module := Scheduled(), SLOW_LINK, max_steps=steps, limit_train_batches=4)
+        return module.rates
+
+    whole_run = rates(tmp_path / "whole", 16)
+    rates(tmp_path / "parts", 8)
+    with pytest.warns(UserWarning, match="use the same max_steps"):
+        joiner = rates(tmp_path / "parts", 16)
+    # Only its second step shows how often the script steps a scheduler.
+    steps = range(8 if stepped_by == "epoch" else 10, 16)
+    assert [joiner[step] for step in steps] == pytest.approx([whole_run[step] for step in steps])
+
+
 @pytest.mark.parametrize("inside", ["ddp", "sharded"])
 def test_weights_that_hooks_write_become_the_model_of_the_run_and_clamps_do_not(tmp_path, inside):
     def job(name, ranks, inside):

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import math
-import warnings
 from typing import Any, Protocol
 
 from torch import nn
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.patch import patched
-from lightning_dopt.lightning import Trainer, _private, rank_zero_warn
+from lightning_dopt.lightning import Trainer, _private
 from lightning_dopt.strategies.base.facts import shared_facts
+from lightning_dopt.strategies.base.schedules import out_of_order
 
 
 class Loop(Protocol):
@@ -57,7 +57,6 @@ class TrainerLoop:
 
     def __init__(self, trainer: Trainer) -> None:
         self.trainer = trainer
-        self._has_skipped = False
 
     @property
     def module(self) -> nn.Module:
@@ -105,27 +104,23 @@ class TrainerLoop:
         return _private.next_save(self.trainer)
 
     def skip(self, steps: int) -> None:
-        """Move the Trainer's step, and the schedulers with ``interval="step"``."""
+        """Move the Trainer's step, and the schedulers that Lightning steps."""
         trainer = self.trainer
         module = trainer.lightning_module
-        first = trainer.global_step
+        first = {"step": trainer.global_step}
+        length = {"step": 1}
+        # The machine's own epochs move their schedulers. If the run's steps end the fit, skipped epochs must do so too.
+        if trainer.num_training_batches < math.inf and trainer.max_steps == self.ends()[1]:
+            length["epoch"] = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
+            own_batches = trainer.fit_loop.epoch_loop.batch_progress.total.completed
+            first["epoch"] = max(trainer.global_step - own_batches // trainer.accumulate_grad_batches, 0)
         _private.skip_steps(trainer, steps)
         for config in trainer.lr_scheduler_configs:
-            if config.reduce_on_plateau:
-                continue
-            if module.automatic_optimization and config.interval == "step":
-                missed = (first + steps) // config.frequency - first // config.frequency
-                with warnings.catch_warnings():
-                    # torch warns if a scheduler steps before its optimizer has.
-                    warnings.simplefilter("ignore")
-                    for _ in range(missed):
+            if module.automatic_optimization and config.interval in length and not config.reduce_on_plateau:
+                before, period = first[config.interval], length[config.interval] * config.frequency
+                with out_of_order([config.scheduler]):
+                    for _ in range((before + steps) // period - before // period):
                         module.lr_scheduler_step(config.scheduler, None)
-            elif not self._has_skipped:
-                rank_zero_warn(
-                    f"SiteStrategy: this site skips steps of the run, and {type(config.scheduler).__name__} does not follow; use "
-                    "a schedule with interval='step', or compute the rate from trainer.global_step"
-                )
-        self._has_skipped = True
 
     def stop(self) -> None:
         """Stop the Trainer, unless it ends anyway."""

@@ -27,7 +27,7 @@ class Validations:
         """The number of datasets that it has covered; 0 if that is not known."""
         self.is_hidden = False
         """Whether no monitor may count it."""
-        self._seen: dict[int, tuple[str, int]] = {}
+        self._seen: dict[tuple[int, str], tuple[str, int]] = {}
 
     def count_once(self, kind: type, method: str, applies: Callable[[Any], bool] = bool) -> None:
         """Skip a method of the monitors of a class if a validation has the weights that they have seen last.
@@ -37,8 +37,8 @@ class Validations:
         original = getattr(kind, method)
 
         def once(monitor: Any, *args: Any, **kwargs: Any) -> Any:
-            model, step = self._seen.get(id(monitor), ("", -1))
-            self._seen[id(monitor)] = self.model, self.step
+            model, step = self._seen.get((id(monitor), method), ("", -1))
+            self._seen[id(monitor), method] = self.model, self.step
             is_repeated = model == self.model and step != self.step
             if (is_repeated or self.is_hidden) and applies(monitor):
                 return None

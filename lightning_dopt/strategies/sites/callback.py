@@ -66,6 +66,11 @@ class RoundsCallback(Callback):
         count_once = self.rounds.validations.count_once
         count_once(ReduceLROnPlateau, "step", follows_validation)
         count_once(EarlyStopping, _private.STOPPING_CHECK, lambda stopper: is_of_validation(stopper.monitor))
+        # Other callbacks with its options count in one of these hooks.
+        for each in trainer.callbacks:
+            if hasattr(each, "patience") and hasattr(each, "monitor") and not isinstance(each, EarlyStopping):
+                for hook in ("on_validation_epoch_end", "on_validation_end", "on_train_epoch_end"):
+                    count_once(type(each), hook, lambda stopper: is_of_validation(stopper.monitor))
 
     def _watch_sanity_check(self, trainer: Trainer) -> None:
         def note(metric: Metric) -> bool:
@@ -144,7 +149,8 @@ class RoundsCallback(Callback):
         """Name the validated weights, once all callbacks have had their turn to swap in others."""
         if not self._has_noted_model:
             self._has_noted_model = True
-            self.rounds.note_validated_model()
+            if self.rounds.note_validated_model() and self._metrics is not None:
+                self._metrics.refuse_own_weights()
 
     @override
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

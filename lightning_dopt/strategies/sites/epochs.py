@@ -46,7 +46,7 @@ class HostedLoop(TrainerLoop):
     _own_estimate: Callable[[Any], Any]
     """Lightning's ``estimated_stepping_batches``, which knows only this machine."""
     _own_length: float
-    _has_chosen_length = False
+    _has_chosen_length = _has_skipped = False
     _script: LoopReport | None = None
     """The part of this machine's reports that never changes; ``None`` if the run has no calendar."""
 
@@ -117,6 +117,11 @@ class HostedLoop(TrainerLoop):
         wrap(self._patches, fit_loop.epoch_loop, "on_advance_end", self._validate_if_due)
         wrap(self._patches, fit_loop.epoch_loop, "update_lr_schedulers", self._update_schedulers)
         self._patches.callback(setattr, fit_loop, "max_batches", fit_loop.max_batches)
+
+    def start_with_own_epochs(self) -> None:
+        """Leave the loops to Lightning, and keep only the schedulers that the script steps at the run's step."""
+        self._reading = PassCounter(self.trainer)
+        self._schedulers.take_over(self._patches)
 
     def joined(self) -> None:
         """Decide for which length the schedules were built. The machines that start together have all told theirs by now."""
@@ -232,6 +237,7 @@ class HostedLoop(TrainerLoop):
     @override
     def skip(self, steps: int) -> None:
         if self._script is None:
+            self._has_skipped = True
             super().skip(steps)
             return
         self._is_shared = True
@@ -366,12 +372,10 @@ class HostedLoop(TrainerLoop):
 
     def note_gather(self) -> None:
         """Warn that ``all_gather`` leaves out the other machines, if the run has any."""
-        if self._is_shared and self._rounds.active:
-            find(
-                self._rounds,
-                "gather",
-                f"self.all_gather returns only this machine's values during training; {LOCKSTEP}",
-            )
+        # A single machine is shared too after a restart.
+        if self._is_shared and self._rounds.active and self._calendar.readers.keys() - {self._rounds.loaders.number}:
+            line = f"self.all_gather returns only this machine's values during training; {LOCKSTEP}"
+            find(self._rounds, "gather", line)
 
     def observe(self, batch: Any) -> None:
         """Show the self-check a batch before it moves to the device."""
@@ -392,14 +396,15 @@ class HostedLoop(TrainerLoop):
 
     def before_batch(self) -> None:
         """Decide whether this batch ends the epoch. The machine has skipped to the step that it takes now."""
+        self._step_before_batch = self.step
+        self._schedulers.before_manual_batch()
         if self._script is None:
             return
-        self._step_before_batch = self.step
         self._validation_due = self._next_validation()
         self._agree_on_decisions()
-        self._schedulers.before_batch(self._calendar.last_step() if self._is_shared else math.inf)
         if not self._is_shared:
             return
+        self._schedulers.check_own_rate(self._calendar.last_step())
         batches = self._batches.current.ready
         self._ends_epoch = self._batches.is_last_batch = self._is_last_batch()
         if self._ends_epoch and self._reading.is_sized:
@@ -423,9 +428,14 @@ class HostedLoop(TrainerLoop):
         if self._step_before_batch is None:
             return
         trainer = self.trainer
-        if not self._reading.has_begun:
+        if self._script is not None and not self._reading.has_begun:
             self._rounds.loaders.after_first_batch()
         self._reading.count_batch(self.step - self._step_before_batch)
+        if self._script is None:
+            batches = self.step * self._reading.step_batches if self._has_skipped else None
+            is_at_edge = trainer.is_last_batch or self._batches.current.ready == 1
+            self._schedulers.after_manual_batch(lambda: batches, is_at_edge)
+            return
         if not self._is_shared:
             self._ends_epoch = trainer.is_last_batch
             self._least_epochs = self._own_epochs()

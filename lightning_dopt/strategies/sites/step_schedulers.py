@@ -7,8 +7,6 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
-from typing_extensions import override
-
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
 from lightning_dopt.strategies.base.step_schedulers import StepSchedulers, schedulers_of
@@ -37,6 +35,7 @@ class HostedSchedulers(StepSchedulers):
         self.told_length: float | None = None
         """The length of the run that the script has read before training, unless it reads it again."""
         self._last_rate: tuple[int, Any] = (-1, None)
+        self._decays = False
 
     # ------------------------------------------------------------------ start
 
@@ -76,33 +75,19 @@ class HostedSchedulers(StepSchedulers):
 
     # ------------------------------------------------------------------ steps
 
-    @override
-    def move_to(self, position: float) -> None:
-        super().move_to(position)
-        for config in self._configs:
-            self._check_end(config.scheduler, self.position // config.frequency)
-
-    def _check_end(self, scheduler: Any, position: int) -> None:
-        """A cosine rises again after its end."""
-        length = getattr(scheduler, "T_max", math.inf)
-        if position > (1 + NEAR) * length + 1:
-            self._find(
-                "schedule",
-                f"{type(scheduler).__name__} is past its end of {length} steps at step {self._trainer.global_step} of the run, "
-                "so the learning rate rises again; build it for trainer.estimated_stepping_batches",
-            )
-
-    def before_batch(self, last_step: float) -> None:
-        """Prepare for the user's own steps of schedulers, and look at a rate that no scheduler sets."""
-        self.before_manual_batch()
+    def check_own_rate(self, last_step: float) -> None:
+        """Find a decay that the script computes itself from a length that is not the run's. A warm-up needs no length."""
+        trainer = self._trainer
         told = self.told_length
-        if told is None or self._configs or self._manual or not self._trainer.optimizers:
+        if told is None or told <= 0 or self._configs or self._manual or not trainer.optimizers:
             return
         epoch, before = self._last_rate
-        rate = self._trainer.optimizers[0].param_groups[0].get("lr")
-        self._last_rate = self._trainer.current_epoch, rate
-        follows_steps = epoch == self._trainer.current_epoch and isinstance(rate, float) and rate != before
-        if follows_steps and math.isfinite(last_step) and not math.isclose(last_step, told, rel_tol=2 * NEAR):
+        rate = trainer.optimizers[0].param_groups[0].get("lr")
+        self._last_rate = trainer.current_epoch, rate
+        self._decays |= epoch == trainer.current_epoch and isinstance(rate, float) and rate < before
+        # Only further machines shorten a run. It also seems longer while one restarts, so the steps must show that.
+        is_wrong = last_step < (1 - 2 * NEAR) * told < math.inf or trainer.global_step > (1 + 2 * NEAR) * told
+        if self._decays and is_wrong:
             self.told_length = None
             self._find(
                 "schedule",

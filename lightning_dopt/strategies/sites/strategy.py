@@ -313,6 +313,8 @@ class AtSite(BaseStrategy):
         assert self._callback is not None
         if self._rounds.rules.has_launcher:
             self._callback.loop.start()
+        else:
+            self._callback.loop.start_with_own_epochs()
         self._rounds.join(saved, self._resume.reseed, self.ledger)
         if self._rounds.rules.has_launcher:
             self._callback.loop.joined()

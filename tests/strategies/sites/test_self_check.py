@@ -21,7 +21,7 @@ from lightning_dopt.strategies.machine import samplers
 from lightning_dopt_command.hosted import findings as host_findings
 from lightning_dopt_command.overview.commands import command
 from tests.support.drawn_scripts import Script, linear, rows
-from tests.support.hosted_scripts import findings, hosted
+from tests.support.hosted_scripts import ddp, findings, hosted
 from tests.support.hosts import until
 
 slow = pytest.mark.slow
@@ -152,6 +152,8 @@ def test_a_result_of_one_machine_is_found_in_the_state_dict(tmp_path):
     status = checked(tmp_path, partial(fit, module=Bank))
     assert (status["findings"], status["unequal_tensors"]) == (["state"], 1)
     assert all(word in (tmp_path / "said-0").read_text() for word in ("of bank", "--lockstep"))
+    first, second = ddp(partial(fit, module=Bank), tmp_path / "ddp")
+    assert not torch.equal(first.result["bank"], second.result["bank"])
 
 
 @slow
@@ -174,8 +176,32 @@ def test_a_gather_in_the_loss_stops(tmp_path):
 
 
 @slow
-def test_a_cosine_that_rises_again_is_found(tmp_path):
-    assert checked(tmp_path, Script(schedule="given length"), late=8)["findings"] == ["schedule"]
+def test_a_gather_in_the_loss_does_not_stop_the_only_machine_after_its_restart(tmp_path):
+    class Gathering(Model):
+        def training_step(self, batch):
+            return super().training_step(batch) * self.all_gather(torch.ones(1)).sum()
+
+    (only,) = hosted(partial(fit, module=Gathering), tmp_path, machines=1, crash_at=30, saves_every=1000)
+    assert only.batches[0].step > 0
+
+
+@slow
+def test_a_cosine_of_a_given_length_ends_where_it_does_for_the_first_machine_alone(tmp_path):
+    (alone,) = ddp(Script(schedule="given length"), tmp_path / "ddp", machines=1)
+    for outcome in hosted(Script(schedule="given length"), tmp_path, late=8):
+        assert outcome.batches[-1].lr == pytest.approx(alone.batches[-1].lr, rel=0.02)
+
+
+@slow
+def test_a_warm_up_by_hand_does_not_stop_a_script_that_has_read_the_length(tmp_path):
+    class WarmsUp(Model):
+        def setup(self, stage):
+            print(self.trainer.estimated_stepping_batches)
+
+        def on_train_batch_end(self, *_):
+            self.optimizers().param_groups[0]["lr"] = 0.01 * (1 + self.global_step / 100)
+
+    assert not checked(tmp_path, partial(fit, module=WarmsUp, max_epochs=4), late=8)["findings"]
 
 
 @slow

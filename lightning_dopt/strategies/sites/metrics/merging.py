@@ -41,7 +41,7 @@ class MergedValidation:
 
     def __init__(self, trainer: Any, exchange: Callable[[str, Any, Merge], Merged], others: Others) -> None:
         self.trainer = trainer
-        self._others = others
+        self.others = others
         self._results: list[Merged] = []
         self.values: dict[str, float] = {}
         """The merged values by name. The loss is always among them, for ``dopt status``."""
@@ -59,7 +59,7 @@ class MergedValidation:
     def attach(self, stack: ExitStack) -> None:
         """Merge metrics until the stack is closed."""
         _private.before_reduction(stack, self.trainer, self._merge_logged)
-        if not self._others["have_other_data"]:
+        if not self.others["have_other_data"]:
             return
         _private.replace_sync(stack, self._merge_states)
         gather = LightningModule.all_gather
@@ -77,7 +77,7 @@ class MergedValidation:
 
     def explain(self) -> None:
         """Say what the validation has not covered."""
-        if self._others["have_other_data"] and self._local:
+        if self.others["have_other_data"] and self._local:
             say_once(
                 f"The machines have different data, and these cover this machine only: {', '.join(sorted(self._local))}"
             )
@@ -164,7 +164,7 @@ class MergedValidation:
             return False
         name = name_of(self.trainer, metric)
         if must_stay(self.trainer, metric):
-            refuse_samples(name, self._others["first"])
+            refuse_samples(name, self.others["first"])
             self._local.add(name)
             self._results.append(Merged(value=None, datasets=1, missing=[]))
             return False

@@ -19,7 +19,13 @@ _WORST = {"min": math.inf, "max": -math.inf}
 def monitored(trainer: Any) -> set[str]:
     """Return the names that any callback or scheduler has as its ``monitor``."""
     readers = [*trainer.callbacks, *trainer.lr_scheduler_configs]
-    return {reader.monitor for reader in readers if isinstance(getattr(reader, "monitor", None), str)}
+    return {name for name in map(_monitor_of, readers) if isinstance(name, str)}
+
+
+def _monitor_of(reader: Any) -> Any:
+    """The ``LastCheckpoint`` of the recipes names its metric ``best``."""
+    best = getattr(reader, "best", None) if isinstance(reader, ModelCheckpoint) else None
+    return getattr(reader, "monitor", None) or best
 
 
 class KeptScores:
@@ -37,9 +43,10 @@ class KeptScores:
         for monitor, first in _first_states(trainer, names):
             kept = self.of(monitor)
             present = {name: getattr(monitor, name) for name in first}
+            files = {*present.get("best_k_models", ()), present.get("best_model_path") or ""}
             # With a fixed file name, a later checkpoint has replaced the one that a kept state names.
             for datasets, state in list(kept.items()):
-                if state.get("best_model_path") in present.get("best_k_models", ()):
+                if state.get("best_model_path") in files:
                     del kept[datasets]
             kept[before] = present
             vars(monitor).update(kept.pop(now, first))
@@ -49,7 +56,7 @@ def _first_states(trainer: Any, names: Collection[str]) -> Iterator[tuple[Any, S
     for callback in trainer.callbacks:
         if isinstance(callback, EarlyStopping) and callback.monitor in names:
             yield callback, {"best_score": torch.tensor(_WORST[callback.mode]), "wait_count": 0}
-        elif isinstance(callback, ModelCheckpoint) and callback.monitor in names:
+        elif isinstance(callback, ModelCheckpoint) and _monitor_of(callback) in names:
             best: State = {"best_k_models": {}, "best_model_path": "", "best_model_score": None}
             yield callback, best | {"kth_best_model_path": "", "kth_value": torch.tensor(_WORST[callback.mode])}
     for config in trainer.lr_scheduler_configs:

@@ -8,9 +8,11 @@ from collections.abc import Coroutine
 from contextlib import ExitStack
 from typing import Any
 
+from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.sites.features.metrics.exchange import LAST_SILENCE, Merge, Merged, Others
 from lightning_dopt.sites.features.metrics.roster import ENDING, Profile
+from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
 from lightning_dopt.sites.joining import polled
 from lightning_dopt.sites.patience import LONGEST_WAIT
 from lightning_dopt.strategies.machine.features.metrics import MetricSharing
@@ -92,6 +94,17 @@ class SharedMetrics:
         if others["exist"]:
             self._validation.attach(self._patches)
         _private.after_validation(self._patches, self.trainer, self._end_validation)
+
+    def refuse_own_weights(self) -> None:
+        """Refuse to rank weights that no machine with other validation data can score. The earlier machine continues."""
+        machine = self._validation and self._validation.others["first"]
+        names = {str(saver.monitor) for saver in self._best.savers.values()}
+        if machine and names - _private.logged_in_training(self.trainer, names):
+            raise RefusalError(
+                "ModelCheckpoint cannot choose the best model: this machine validates weights of its own, such as a moving "
+                f"average, and machine {machine} has other validation data; give all machines the same validation data "
+                f"(see --same_data), or remove its monitor; or {LOCKSTEP}"
+            )
 
     async def _begin(self) -> Others:
         number = self.rounds.validation_number
