@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import argparse
 from functools import cache
-from typing import Any, TypeVar, cast
+from typing import Any, NoReturn, TypeVar, cast
 
 Error = TypeVar("Error", bound=Exception)
 
@@ -55,3 +56,11 @@ def _refusal_class(builtin: type[Exception]) -> type[Exception]:
         return as_refusal, (builtin(*arguments),)
 
     return type(builtin.__name__, (builtin, Refusal), {"__reduce__": reduce})
+
+
+class RefusingParser(argparse.ArgumentParser):
+    """Raises a :class:`RefusalError` for a bad command line, instead of printing its usage and exiting."""
+
+    def error(self, message: str) -> NoReturn:
+        """Refuse the command line."""
+        raise RefusalError(message)

@@ -120,6 +120,14 @@ class Reading:
         return cls(**values)
 
 
+def parsed(content: bytes) -> Reading | None:
+    """Return the reading in a line or an object; ``None`` if it is damaged."""
+    try:
+        return Reading.parse(content)
+    except ValueError:
+        return None
+
+
 def _fits(value: Any, annotation: str) -> bool:
     if value is None:
         return annotation.endswith("None")

@@ -37,9 +37,9 @@ def number(value: float, digits: int = 4) -> str:
     return f"{value:,.0f}" if abs(value) >= 10 ** (digits - 1) else f"{value:.{digits}g}"
 
 
-def as_bytes(count: float) -> str:
+def as_bytes(count: float, digits: int = 4) -> str:
     """Format bytes: ``19040000`` as ``"19.04 MB"``."""
-    return fitting(BYTES, count).written(count, 4)
+    return fitting(BYTES, count).written(count, digits)
 
 
 def as_seconds(seconds: float) -> str:

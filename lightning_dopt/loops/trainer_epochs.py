@@ -148,7 +148,7 @@ class TrainerEpochs:
         args = self._trainer.args
         batches = (self._steps - self._steps_before_epoch) * args.gradient_accumulation_steps * args.world_size
         readers = self._readers | self.calendar.readers_with(self._loaders.number)
-        check.after_epoch(self._epoch, self._loaders.data[0], batches, readers, is_new=False)
+        check.after_epoch(self._epoch, self._loaders.data[0], batches, readers)
 
 
 def _has_lost_patience(callback: Any) -> bool:

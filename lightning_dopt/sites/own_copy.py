@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -167,10 +167,8 @@ class OwnCopy:
         entry = self.entry
         await self._copy([log.RUN, log.MODEL])
         machine = {"name": entry.options.name, "number": entry.number, "founder": entry.founder}
-        try:
+        with self._warning():
             await self._client.write(ENTRY, to_json(machine))
-        except OSError as error:
-            self._warn(error)
         client = self.entry.client
         pause = 0.5
         while not (sites := await snapshots.sites_with_constants(client)):
@@ -178,10 +176,8 @@ class OwnCopy:
             pause = min(2 * pause, 60.0)
         folder = f"{log.CONSTANT_PARTS}/{sites[0]}"
         if own is not nothing and not (self.folder / log.CONSTANTS / sites[0]).exists():
-            try:
+            with self._warning():
                 await self._write_own_constants(sites[0], own)
-            except OSError as error:
-                self._warn(error)
         parts = [f"{folder}/{name}" for name in await client.names(folder)]
         # The index comes last, since it says that the parts exist.
         await self._copy([*parts, f"{log.CONSTANTS}/{sites[0]}"])
@@ -220,11 +216,10 @@ class OwnCopy:
             data = await self.entry.client.read_as_stored(key)
             if data is None:
                 continue
-            try:
+            with self._warning():
                 await self._client.store.put(key, data)
-            except OSError as error:
-                self._warn(error)
-                return
+                continue
+            return  # a later object may say that this one exists
 
     async def save(self, anchors: Iterable[Anchor], record: Record, apart: Apart | None, head: Record) -> None:
         """Take the state of the anchors, and write it in the background with the ``record`` of the copy."""
@@ -242,10 +237,8 @@ class OwnCopy:
         if not tensors:
             return
         site = f"{self.entry.number}-{secrets.token_hex(4)}"
-        try:
+        with self._warning():
             await states.write(self._client, step, site, name, await states.blob_of(self._client, tensors))
-        except OSError as error:
-            self._warn(error)
 
     async def keep(self, key: str, content: bytes) -> None:
         """Write a small object, such as a reading."""
@@ -261,7 +254,7 @@ class OwnCopy:
         step = record.step
         # With a new name, an earlier state of the same step stays whole until the record names this one.
         site = f"{self.entry.number}-{secrets.token_hex(4)}"
-        try:
+        with self._warning():
             await snapshots.write(client, step, site, blobs)
             for kind, content in notes.items():
                 await client.write(at(kind, step, site), content)
@@ -270,9 +263,11 @@ class OwnCopy:
                 names = await client.names(kind)
                 old = [name for name in names if step_of(name) != step or (kind != "rounds" and site not in name)]
                 await client.delete([f"{kind}/{name}" for name in old])
-        except OSError as error:
-            self._warn(error)
         self._due = now() + max(EVERY, (now() - began) / COST)
 
-    def _warn(self, error: OSError) -> None:
-        self._client.warn(f"cannot keep its own copy of the model in {self.folder}: {error}")
+    @contextmanager
+    def _warning(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            self._client.warn(f"cannot keep its own copy of the model in {self.folder}: {error}")

@@ -20,7 +20,7 @@ from lightning_dopt_command.store.log import Offer, Record
 
 from . import pooling
 from .anchors import fingerprint
-from .capacity import BillNotice, LineNotice, PayoffNotice
+from .capacity import LineNotice, PayoffNotice
 from .data_sets import DataSetNotice
 from .features.base import SiteFeature
 from .fragments import FlatFragment
@@ -88,7 +88,6 @@ class StoreRounds:
         self.pending: deque[PendingRound] = deque()
         """Oldest first. Only a slow site has several."""
         self._payoff = PayoffNotice(pace)
-        self._bill = BillNotice(self.client)
         self._lines = LineNotice(pace)
         self._data_sets = DataSetNotice(self.client.say, self.client.warn)
         self._announced_rung: Rung | None = None
@@ -281,7 +280,6 @@ class StoreRounds:
         self._announce_rung()
         self._payoff.on_applied(record)
         self._data_sets.on_applied(record)
-        self._bill.on_applied()
 
     def reset_features(self) -> None:
         """Call :meth:`SiteFeature.reset`."""

@@ -23,6 +23,7 @@ from .fragments import FlatFragment, StoredPiece
 from .layout import Round
 from .member import Messages
 from .pace import Pace
+from .progress import ProgressBar
 from .results import Result
 from .standing import Standing
 
@@ -257,7 +258,7 @@ class _OfferUpload:
         self._lengths: dict[str, int] = {}
         """The lengths of the objects that have been written, by key."""
         self._nbytes = sum(map(len, pieces.values()))
-        self._count_bytes = self.client.progress(f"uploading its change for step {offer.step}", self._nbytes)
+        self._bar = ProgressBar(self.client.say, f"uploads its change for step {offer.step}", self._nbytes)
 
     async def run(self, attachments: Mapping[str, bytes]) -> None:
         pace = self.pace
@@ -283,7 +284,7 @@ class _OfferUpload:
             with phase("send"):
                 content = trees.pack(self.pieces[self._numbers[key]])
             self._lengths[key] = await self.client.write(key, content)
-        self._count_bytes(self._lengths[key])
+        self._bar.add(self._lengths[key])
 
     async def _write_offer(self, content: bytes) -> None:
         began = now()

@@ -128,10 +128,10 @@ def forecast(
     return RunForecast(rung, quarter, with_wait, speedup)
 
 
-def capacity(lines: Lines, weights: float, step_seconds: float, small_bytes: float = IN_MEMORY) -> int:
+def capacity(lines: Lines, weights: float, step_seconds: float) -> int:
     """Return the number of equal machines with which a run is fastest, from 2 to :data:`MOST`."""
 
     def speedup(machines: int) -> float:
-        return forecast(lines, machines, weights, step_seconds, small_bytes=small_bytes).speedup
+        return forecast(lines, machines, weights, step_seconds).speedup
 
     return max(range(2, MOST + 1), key=speedup)

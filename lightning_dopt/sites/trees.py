@@ -82,6 +82,15 @@ def stream(tree: Any) -> Iterator[bytes | memoryview]:
         yield _memory(tensors[name])
 
 
+def can_be_sent(value: Any) -> bool:
+    """Return whether a value consists of plain data, and of dense tensors of the usual types."""
+    try:
+        next(stream(value))
+    except (TypeError, KeyError, RuntimeError):
+        return False
+    return True
+
+
 def chunks(tensors: Mapping[str, Tensor]) -> Iterable[bytes | memoryview]:
     """:func:`stream` for tensors of any type."""
     if all(tensor.dtype in _TYPES.values() for tensor in tensors.values()):

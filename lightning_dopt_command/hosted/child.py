@@ -6,7 +6,7 @@ import asyncio
 import shutil
 import sysconfig
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from lightning_dopt_command.errors import as_refusal
 from lightning_dopt_command.hosted.folder import Folder
@@ -52,12 +52,15 @@ class Child(Tree):
 
     async def rest_ends(self, seconds: float) -> bool:
         """Wait for the processes that the first one has left, and return whether they have ended in time."""
-        deadline = time.monotonic() + seconds
-        while self.is_alive():
-            if time.monotonic() > deadline:
-                return False
-            await asyncio.sleep(2 * TICK)
-        return True
+        await until(lambda: not self.is_alive(), seconds, 2 * TICK)
+        return not self.is_alive()
+
+
+async def until(condition: Callable[[], object], seconds: float = float("inf"), pause: float = TICK) -> None:
+    """Wait until a condition holds, but no longer than so many seconds."""
+    deadline = time.monotonic() + seconds
+    while not condition() and time.monotonic() < deadline:
+        await asyncio.sleep(pause)
 
 
 def program(name: str) -> str | None:

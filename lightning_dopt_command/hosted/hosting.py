@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 
 from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.hosted import addresses, findings, host_end
+from lightning_dopt_command.hosted.child import until
 from lightning_dopt_command.hosted.folder import STARTING, Folder
 from lightning_dopt_command.hosted.launcher import Launcher
 from lightning_dopt_command.hosted.options import HostOptions
 from lightning_dopt_command.relay import layout, messages
 from lightning_dopt_command.relay.roster import Roster
 from lightning_dopt_command.relay.switchboard import Switchboard
+from lightning_dopt_command.relay.tasks import is_set_within
 from lightning_dopt_command.store import log, places
 from lightning_dopt_command.store.host import false_start, needs, repair, server
 from lightning_dopt_command.system import held, terminal
@@ -79,7 +80,7 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
             has_failed = bool(status) and progress.stage in ("training", "too large")
             await _linger(service, switchboard, folder, launcher, has_failed)
         else:
-            await _let_others_notice(service, folder, launcher)
+            await until(lambda: service.visitors().keys() <= {folder.name} or launcher.stopped.is_set(), NOTICE_SECONDS)
         return status
     finally:
         announcing.cancel()
@@ -121,12 +122,6 @@ def _invite(service: server.Host, options: HostOptions, folder: Folder, launcher
             launcher.say(advice)
 
 
-async def _let_others_notice(service: server.Host, folder: Folder, launcher: Launcher) -> None:
-    deadline = time.monotonic() + NOTICE_SECONDS
-    while service.visitors().keys() - {folder.name} and time.monotonic() < deadline and not launcher.stopped.is_set():
-        await launcher.pause(0.2)
-
-
 async def _linger(
     service: server.Host, switchboard: Switchboard, folder: Folder, launcher: Launcher, has_failed: bool
 ) -> None:
@@ -156,4 +151,4 @@ async def _linger(
             own = "no longer trains" if has_failed else "has finished"
             launcher.say(f"this machine {own}, and still serves {names}; it stops when they finish, {limit}")
             told = True
-        await launcher.pause(0.2)
+        await is_set_within(launcher.stopped, 0.2)

@@ -91,11 +91,6 @@ class Launcher:
         with suppress(OSError):  # the terminal has gone, and the command must still be able to save
             os.write(2, os.fsencode(f"dopt {self._name}: {text}\n"))
 
-    async def pause(self, seconds: float) -> None:
-        """Sleep, but not beyond a signal."""
-        with suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(self.stopped.wait(), seconds)
-
     @asynccontextmanager
     async def connected(self, place: places.RunPlace) -> AsyncIterator[Uplink]:
         """Within the block, stay connected to a host, and let the command's ranks reach those of other machines."""
@@ -194,12 +189,9 @@ class Launcher:
         environment = dict(os.environ, DOPT_STORE=place.url, DOPT_SITE=self._folder.name)
         environment["DOPT_DIR"] = str(self._folder.path)
         environment["DOPT_STARTED"] = repr(self._started)
-        if self._options.allow_changes:
-            environment["DOPT_ALLOW_CHANGES"] = "1"
-        if self._options.local_fits:
-            environment["DOPT_LOCAL_FITS"] = "1"
-        if self._options.same_data:
-            environment["DOPT_SAME_DATA"] = "1"
+        for flag in ("allow_changes", "local_fits", "same_data"):
+            if getattr(self._options, flag):
+                environment[f"DOPT_{flag.upper()}"] = "1"
         if self._options.weight is not None:
             environment["DOPT_WEIGHT"] = self._options.weight
         if self.is_lockstep or (self._uplink is not None and self._uplink.view.is_lockstep):

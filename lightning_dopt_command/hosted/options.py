@@ -6,9 +6,9 @@ import argparse
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
-from lightning_dopt_command.errors import RefusalError
+from lightning_dopt_command.errors import RefusalError, RefusingParser
 from lightning_dopt_command.hosted.child import program
 from lightning_dopt_command.store import log, weights
 from lightning_dopt_command.store.host import invitation
@@ -72,7 +72,7 @@ class JoinOptions(LauncherOptions):
     run: str | None = field(repr=False)
 
 
-class _LauncherParser(argparse.ArgumentParser):
+class _LauncherParser(RefusingParser):
     def __init__(self, name: str, usage: str, description: str) -> None:
         super().__init__(
             f"dopt {name}", f"dopt {name} {usage}", description, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -94,9 +94,6 @@ class _LauncherParser(argparse.ArgumentParser):
         self.add_argument("--weight", metavar="NUMBER|samples", help=weight)
         same = "on all machines: declare that their data sets are equal, if the run cannot tell that from their samples"
         self.add_argument("--same_data", action="store_true", help=same)
-
-    def error(self, message: str) -> NoReturn:
-        raise RefusalError(message)
 
     def read(self, words: Sequence[str]) -> dict[str, Any]:
         """Return the options before ``--``, and the ``command`` after it."""

@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from lightning_dopt_command import readings, system
 from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.hosted import door
-from lightning_dopt_command.hosted.child import TICK
+from lightning_dopt_command.hosted.child import TICK, until
 from lightning_dopt_command.hosted.folder import Folder
 from lightning_dopt_command.hosted.rank_readings import RankReadings
 from lightning_dopt_command.relay.channels import Channels
@@ -84,7 +84,7 @@ class FixedRanks:
             ValueError: the run has no place for this machine.
         """
         uplink = self._uplink
-        await _until(lambda: uplink.view.release or uplink.has_old_host)
+        await until(lambda: uplink.view.release or uplink.has_old_host)
         if len(uplink.view.names) < 2:
             self.command.lacks_machines = True
             return None
@@ -95,7 +95,7 @@ class FixedRanks:
             )
         door.check_release(uplink)
         uplink.tell(wants_number=True)
-        await _until(lambda: uplink.name in uplink.view.names + uplink.view.surplus)
+        await until(lambda: uplink.name in uplink.view.names + uplink.view.surplus)
         names = uplink.view.names
         if uplink.name not in names:
             raise RefusalError(
@@ -195,7 +195,7 @@ class FixedRanks:
         if self._has_finished():
             # The script may continue on its own. If it needs the others, it gets an error.
             await self._close()
-            await _until(lambda: not self._has_finished())
+            await until(lambda: not self._has_finished())
         command.failure = command.failure or INTERRUPTED
 
     async def _follow_attempt(self) -> None:
@@ -259,15 +259,15 @@ class FixedRanks:
         elif stopped.is_set():
             end = FAILED
         if uplink.report.attempt:
-            await _until(lambda: self.readings.is_written and not self._dependent(), GRACE)
+            await until(lambda: self.readings.is_written and not self._dependent(), GRACE)
         uplink.tell(end=end)
         if uplink.report.attempt:
-            await _until(lambda: uplink.name not in uplink.view.ended(""), GRACE)
+            await until(lambda: uplink.name not in uplink.view.ended(""), GRACE)
         if end == FINISHED:
             await self._linger(stopped)
         elif end == INTERRUPTED:
             # The command that has failed first may be the last to end.
-            await _until(lambda: self._cause() or all(uplink.view.ends) or stopped.is_set(), 2 * GRACE_AFTER_ERROR)
+            await until(lambda: self._cause() or all(uplink.view.ends) or stopped.is_set(), 2 * GRACE_AFTER_ERROR)
             command.cause = self._cause()
             if not command.cause and not all(uplink.view.ends):
                 command.cause = "another machine is unreachable"
@@ -297,9 +297,3 @@ class FixedRanks:
         self._uplink.channels = None
         if streams is not None:
             await streams.close()
-
-
-async def _until(condition: Callable[[], object], seconds: float = float("inf")) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition() and time.monotonic() < deadline:
-        await asyncio.sleep(TICK)

@@ -7,9 +7,8 @@ import asyncio
 import json
 from collections.abc import Sequence
 from dataclasses import asdict
-from typing import NoReturn
 
-from lightning_dopt_command.errors import BadInputError, RefusalError, as_refusal, is_for_user
+from lightning_dopt_command.errors import BadInputError, RefusalError, RefusingParser, as_refusal, is_for_user
 from lightning_dopt_command.overview import sources
 from lightning_dopt_command.overview.ranks import RankedRun
 from lightning_dopt_command.overview.terminal import as_text
@@ -20,11 +19,6 @@ _ABOUT = {
     "stop": "End a run after its next round.",
     "rewind": "Take a hosted run back to an earlier model, whether it is training or not.",
 }
-
-
-class _RefusingParser(argparse.ArgumentParser):
-    def error(self, message: str) -> NoReturn:
-        raise RefusalError(message)
 
 
 def answer(name: str, words: Sequence[str]) -> str:
@@ -64,8 +58,8 @@ def command(name: str, words: Sequence[str]) -> str:
         raise as_refusal(OSError(f"{error}; `dopt export {given.url} FOLDER` reads this machine's own copy")) from error
 
 
-def _parser(name: str) -> _RefusingParser:
-    parser = _RefusingParser(prog=f"dopt {name}", description=f"{_ABOUT[name]} A sealed run needs {log.SECRET}.")
+def _parser(name: str) -> RefusingParser:
+    parser = RefusingParser(prog=f"dopt {name}", description=f"{_ABOUT[name]} A sealed run needs {log.SECRET}.")
     parser.add_argument("--run", type=int, metavar="N", help=series.HELP)
     if name == "rewind":
         parser.add_argument("dir", metavar="DIR", help="the --dir of `dopt host`")

@@ -7,7 +7,6 @@ import os
 import re
 import secrets
 import time
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -54,7 +53,7 @@ class RankedRun:
 
         await client.each(download, keys - self._contents.keys(), 16)
         self._contents = {key: self._contents[key] for key in sorted(keys)}
-        found = _parsed(list(self._contents.values()))
+        found = list(filter(None, map(readings.parsed, self._contents.values())))  # one may just have been dropped
         overview = overview_of(name, found, await store.clock() or time.time(), in_lockstep=True)
         if found:
             first = max(found, key=lambda reading: reading.time).run
@@ -67,7 +66,8 @@ class RankedRun:
         file = Path(os.path.expanduser(self._address), layout.RANKS, readings.FILE)
         if not os.path.isfile(file):
             return None
-        own = overview_of(name, _parsed(file.read_bytes().splitlines()), time.time(), in_lockstep=True)
+        found = filter(None, map(readings.parsed, file.read_bytes().splitlines()))
+        own = overview_of(name, found, time.time(), in_lockstep=True)
         machines = [replace(machine, share=None) for machine in own.machines]
         note = "The host is unreachable, so this is only this machine's last report."
         return replace(own, machines=machines, notes=[note], is_own_copy=True)
@@ -98,11 +98,3 @@ async def _fits_by_key(store: stores.Store) -> dict[str, int] | None:
     except (asyncio.TimeoutError, OSError):
         return None
     return {found[0]: int(found[1]) for found in map(_KEY.fullmatch, keys) if found}
-
-
-def _parsed(contents: list[bytes]) -> list[readings.Reading]:
-    found = []
-    for content in contents:
-        with suppress(ValueError):  # it has just been dropped, or is damaged
-            found.append(readings.Reading.parse(content))
-    return found

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shutil
@@ -55,7 +54,7 @@ class Logs:
 
     def overview(self) -> Overview:
         """Return the present overview."""
-        files = {file: list(map(_parsed, file.read_bytes().splitlines())) for file in self.find(readings.FILE)}
+        files = {file: list(map(readings.parsed, file.read_bytes().splitlines())) for file in self.find(readings.FILE)}
         found = [(file.parent, reading) for file, lines in files.items() for reading in lines if reading is not None]
         damaged = sum(map(len, files.values())) - len(found)
         if not found:
@@ -127,14 +126,14 @@ class Stored:
             except client.DamagedError:
                 content = b""
             if content is not None:  # else its machine has just dropped it
-                self._readings[name] = _parsed(content)
+                self._readings[name] = readings.parsed(content)
 
         self._readings = {name: reading for name, reading in self._readings.items() if name in names}
         await client.each(download, names - self._readings.keys(), 16)
         found = [reading for _, reading in sorted(self._readings.items()) if reading is not None]
         overview = overview_of(self.name, found, now)
-        if not found:
-            overview = await _with_step_of_records(overview, reader)
+        if not found and (records := await status.summary(reader, rounds=1)) is not None:
+            overview = replace(overview, step=records.head.reached, last_step=records.last_step)
         if self._is_disk_full(reader):
             overview.notes.append("The host's disk is full. Machines train alone, and cannot report until it has room.")
         if runs > 1:
@@ -208,24 +207,6 @@ def source_of(address: str, options: Mapping[str, Any] | None = None) -> Logs | 
             "pass the --dir of a hosted run, train with `dopt fit`, or add the callback lightning_dopt.callbacks.RunStatus"
         )
     return Stored(address, options)
-
-
-async def _with_step_of_records(overview: Overview, reader: client.Client) -> Overview:
-    steps = log.steps_in(await reader.names("rounds"))
-    model = await reader.read_whole(log.MODEL)
-    if not steps or model is None:
-        return overview
-    head = await log.read_record(reader, steps[-1])
-    if head is None:
-        return overview
-    return replace(overview, step=head.reached, last_step=head.last_step(json.loads(model)["end"]))
-
-
-def _parsed(content: bytes) -> readings.Reading | None:
-    try:
-        return readings.Reading.parse(content)
-    except ValueError:
-        return None
 
 
 def _noting(damaged: int, overview: Overview) -> Overview:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from lightning_dopt_command import units
 from lightning_dopt_command.overview.facts import Event, Machine, Overview, Point
+
+_bytes = partial(units.as_bytes, digits=3)
 
 
 def progress(run: Overview) -> str:
@@ -123,10 +126,6 @@ def _counted(count: int, noun: str) -> str:
     if count == 1:
         return f"1 {noun}"
     return f"{count} {noun}s"
-
-
-def _bytes(count: float) -> str:
-    return units.fitting(units.BYTES, count).written(count)
 
 
 def _known(value: float | None, written: Callable[[float], str]) -> str:

@@ -8,11 +8,12 @@ import sys
 import time
 from collections.abc import Sequence
 
+from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.slow import nodes, sandbox
 from lightning_dopt_command.slow.faults import Faults
 from lightning_dopt_command.slow.kernel import SetupError
 from lightning_dopt_command.slow.links import Links, interface_bytes
-from lightning_dopt_command.slow.options import Options, UsageError, parse
+from lightning_dopt_command.slow.options import Options, parse
 from lightning_dopt_command.slow.output import say
 from lightning_dopt_command.slow.ranks import Ranks
 
@@ -26,7 +27,7 @@ def main(words: Sequence[str]) -> int:
     """Run ``dopt slow`` with the words after ``slow``, and return its exit status."""
     try:
         options = parse(words)
-    except UsageError as error:
+    except RefusalError as error:
         say(str(error))
         return 2
     return sandbox.run(lambda signals: _run(options, signals))

@@ -7,7 +7,8 @@ import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NoReturn
+
+from lightning_dopt_command.errors import RefusalError, RefusingParser
 
 _DESCRIPTION = """\
 Run a command on several nodes of this machine, behind emulated links, and print the bytes of each node:
@@ -24,10 +25,6 @@ Exit status: that of the first rank that fails; 124 after --timeout; 125 if the 
 
 PORT = 29500
 """The port of node 0 at which the others meet it."""
-
-
-class UsageError(Exception):
-    """Invalid options; the message says what is wrong."""
 
 
 @dataclass(frozen=True)
@@ -61,11 +58,6 @@ class Options:
         return self.nodes * self.per_node
 
 
-class _Parser(argparse.ArgumentParser):
-    def error(self, message: str) -> NoReturn:
-        raise UsageError(message)
-
-
 def _number(kind: Callable[[str], float], low: float, high: float, or_zero: bool = False) -> Callable[[str], float]:
     """Return a converter for argparse that accepts a range of numbers."""
 
@@ -93,7 +85,7 @@ def _outage(text: str) -> tuple[float, float]:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = _Parser(
+    parser = RefusingParser(
         prog="dopt slow",
         usage="dopt slow [OPTION ...] -- COMMAND ...",
         description=_DESCRIPTION,
@@ -131,31 +123,31 @@ def parse(words: Sequence[str]) -> Options:
     """Parse the words after ``dopt slow``.
 
     Raises:
-        UsageError: a bad option, or a command that does not exist.
+        RefusalError: a bad option, or a command that does not exist.
     """
     words = list(words)
     cut = words.index("--") if "--" in words else len(words)
     command = words[cut + 1 :]
     given, unknown = _parser().parse_known_args(words[:cut])
     if not command:
-        raise UsageError("add the command after --: dopt slow -n 2 --mbit 20 -- python train.py")
+        raise RefusalError("add the command after --: dopt slow -n 2 --mbit 20 -- python train.py")
     if unknown:
-        raise UsageError(f"unknown option {unknown[0]}: see dopt slow --help")
+        raise RefusalError(f"unknown option {unknown[0]}: see dopt slow --help")
     program = shutil.which(command[0])
     if program is None:
-        raise UsageError(f"{command[0]}: command not found")
+        raise RefusalError(f"{command[0]}: command not found")
     if given.report is not None and (given.report.is_dir() or not given.report.parent.is_dir()):
-        raise UsageError(f"--report {given.report}: must be a file in a folder that exists")
+        raise RefusalError(f"--report {given.report}: must be a file in a folder that exists")
     if given.machines > (given.nodes if given.hosted else 1):
-        raise UsageError(f"--machines {given.machines}: needs --hosted, and at least as many --nodes")
+        raise RefusalError(f"--machines {given.machines}: needs --hosted, and at least as many --nodes")
     if given.hosted and given.per_node > 1:
-        raise UsageError("--per-node: with --hosted each node runs the command once; give its Trainer the devices")
+        raise RefusalError("--per-node: with --hosted each node runs the command once; give its Trainer the devices")
     if given.open_ports and not given.nat:
-        raise UsageError("--open needs --nat: without it all ports are open")
+        raise RefusalError("--open needs --nat: without it all ports are open")
     if given.nat and not given.open_ports:
         given.open_ports = [PORT]
     if given.disks is not None:
         given.disks = given.disks.resolve()
         if Path(program).absolute().is_relative_to(given.disks):
-            raise UsageError(f"--disks {given.disks}: nodes would not see {program} in it; use a different folder")
+            raise RefusalError(f"--disks {given.disks}: nodes would not see {program} in it; use a different folder")
     return Options(command, str(Path(program).absolute()), **vars(given))

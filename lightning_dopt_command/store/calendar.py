@@ -216,7 +216,7 @@ class Calendar:
     def alone(self, site: str, report: LoopReport, since: int) -> Calendar:
         """Return the calendar of a machine that was cut off at a step. It cannot count on others with the same data."""
         readers = {number: replace(reader, is_present=False) for number, reader in self.readers.items()}
-        readers[_number(site)] = Reader(site, report.data, report.passes, report.rate, since)
+        readers[number_of(site)] = Reader(site, report.data, report.passes, report.rate, since)
         calendar = replace(self, readers=readers)
         truth = Forecast(((since, self.forecast.epochs_at(since)),), calendar._rate())
         return replace(calendar, forecast=self.forecast.revised(truth, since, 0))
@@ -241,16 +241,16 @@ class Calendar:
     def _with_script(self, reports: Mapping[str, LoopReport]) -> Calendar:
         calendar = self
         for site, report in reports.items():
-            comes_first = (not report.hosts, _number(site)) <= (not calendar.script.hosts, calendar.first)
+            comes_first = (not report.hosts, number_of(site)) <= (not calendar.script.hosts, calendar.first)
             if calendar.first < 0 or comes_first:
                 script = replace(report, step=0, passes=0.0, rate=0.0, least_epochs=0.0, decisions="", decided_at=0)
                 script = replace(script, epoch=0, epoch_start=0, epoch_end=0)
-                calendar = replace(calendar, first=_number(site), script=script)
+                calendar = replace(calendar, first=number_of(site), script=script)
         return calendar
 
     def _with_decisions(self, reports: Mapping[str, LoopReport]) -> Calendar:
         calendar = self
-        for site in sorted(reports, key=_number):
+        for site in sorted(reports, key=number_of):
             report = reports[site]
             if report.decisions and report.decided_at > calendar.decided_at:
                 calendar = replace(calendar, decisions=report.decisions, decided_at=report.decided_at)
@@ -261,7 +261,7 @@ class Calendar:
         steps = step - self.step
         readers = {n: replace(each, is_present=step - each.seen <= patience) for n, each in self.readers.items()}
         for site, report in reports.items():
-            readers[_number(site)] = Reader(site, report.data, report.passes, report.rate, step)
+            readers[number_of(site)] = Reader(site, report.data, report.passes, report.rate, step)
 
         least_epochs = max((report.least_epochs for report in reports.values()), default=0.0)
         read = {}
@@ -305,7 +305,7 @@ class Calendar:
         readers = [Reader(*values) for values in stored["readers"]]
         parts: dict[str, Any] = {
             "forecast": Forecast(tuple(map(tuple, points)), rate),
-            "readers": {_number(reader.site): reader for reader in readers},
+            "readers": {number_of(reader.site): reader for reader in readers},
             "script": LoopReport(**stored["script"]),
         }
         return cls(**{**stored, **parts})
@@ -325,5 +325,6 @@ def _groups(readers: Mapping[int, Reader]) -> dict[str, dict[int, Reader]]:
     return groups
 
 
-def _number(site: str) -> int:
+def number_of(site: str) -> int:
+    """Return the number of a site, which it keeps when it returns."""
     return int(site.partition("-")[0])

@@ -96,13 +96,10 @@ class Seal(Checksum):
 
 @dataclass
 class StoreTraffic:
-    """Counts of a site's requests to the store."""
+    """The bytes that a site has exchanged with the store."""
 
     sent: int = 0
     received: int = 0
-    reads: int = 0
-    writes: int = 0
-    """Writes and listings, which providers bill alike."""
 
 
 def now() -> float:
@@ -237,24 +234,6 @@ class Client:
         """Note that the store works and holds the object ``witness``. From now on its refusals are repeated too."""
         self.store.witness = witness
 
-    def progress(self, what: str, total: int) -> Callable[[int], None]:
-        """Return a function that counts the bytes of a transfer. It says how far that is after ten seconds, then each minute."""
-        began = now()
-        due = 10.0
-        done = 0
-
-        def count(nbytes: int) -> None:
-            nonlocal due, done
-            done = done + nbytes
-            seconds = now() - began
-            if seconds >= due and 0 < done < total:
-                due = seconds + 60.0
-                rate = done / seconds
-                left = f"{rate * 8e-6:,.1f} Mbit/s, {(total - done) / rate / 60:,.1f} min left"
-                self.say(f"{what}: {done / 1e6:,.0f} of {total / 1e6:,.0f} MB, {left}")
-
-        return count
-
     async def write(self, key: str, content: bytes) -> int:
         """Write an object that no other site writes, and return its length."""
         data = await self._outgoing(key, content)
@@ -267,7 +246,6 @@ class Client:
         found = []
         for key, length in written.items():
             if key not in listed:  # listings may lag
-                self.traffic.reads += 1
                 data = await self._retried(key, partial(self.store.get, key))
                 listed[key] = len(data or b"")
             if listed[key] != length:
@@ -331,7 +309,6 @@ class Client:
 
     async def read_as_stored(self, key: str) -> bytes | None:
         """Return an object with its checksum or seal, unchecked; ``None`` if there is none."""
-        self.traffic.reads += 1
         data = await self._retried(key, partial(self.store.get, key))
         self.traffic.received += len(data or b"")
         return data
@@ -347,7 +324,6 @@ class Client:
             return content
 
         async def look() -> None:
-            self.traffic.reads += 1
             if await self.store.get(witness) is None:
                 raise as_refusal(OSError(f"404: not even {witness} is found"))
 
@@ -361,7 +337,6 @@ class Client:
 
     async def names(self, folder: str, after: str = "") -> list[str]:
         """List the keys below a folder, sorted and relative to it; with ``after``, only those after that name."""
-        self.traffic.writes += 1
         request = partial(self.store.keys, folder)
         if after:
             request = partial(self.store.keys_after, folder, f"{folder}/{after}")
@@ -370,7 +345,6 @@ class Client:
 
     async def lengths(self, folder: str) -> dict[str, int]:
         """Return the lengths of the objects below a folder, by key."""
-        self.traffic.writes += 1
         return await self._retried(folder, partial(self.store.lengths, folder))
 
     async def delete(self, keys: Sequence[str]) -> None:
@@ -387,7 +361,6 @@ class Client:
 
     async def _outgoing(self, key: str, content: bytes) -> bytes:
         data = await _in_thread_if_large(self.envelope.wrap, key, content)
-        self.traffic.writes += 1
         self.traffic.sent += len(data)
         return data
 

@@ -29,7 +29,6 @@
     epochs/<step>/calendar        the epoch that follows from these
     checks/<number>/<start>-<count>   what a machine has observed of its data and its model, which the others compare
     batches/<label>/<site>        a hash of the first batches of a plain loop, which machines compare
-    capacity/<site>               what a machine has measured of the host's line
     alive/<site>.<...>            a heartbeat, which the site's next one replaces
     ended/<site>                  it has finished, so ``min_sites`` does not wait for it
     readings/<site>/<count>       speed, losses and bytes of a site, only for ``dopt status`` and ``dopt watch``
@@ -52,6 +51,7 @@ from typing import Any, NamedTuple
 
 from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.store.calendar import Calendar, LoopReport
+from lightning_dopt_command.store.calendar import number_of as number_of
 from lightning_dopt_command.store.client import Checksum, Client, DamagedError, Seal
 
 FORMAT = 8
@@ -59,7 +59,7 @@ RUN, MODEL, STOP, CONSTANTS, LEFT = "run.json", "model.json", "stop", "constants
 ALIVE, ENDED, FOUNDER = "alive", "ended", "founder"
 ALONE, ALONE_PARTS = "alone", "alone-parts"
 READY, MACHINES, CALENDARS = "ready", "machines", "calendars"
-EPOCHS, CHECKS, CAPACITY, SCRIPTS = "epochs", "checks", "capacity", "scripts"
+EPOCHS, CHECKS, SCRIPTS = "epochs", "checks", "scripts"
 ADDED, ADDED_PARTS = "added", "added-parts"
 STATES, STATE_PARTS = "states", "state-parts"
 CONSTANT_PARTS = "constant-parts"
@@ -93,11 +93,6 @@ def step_of(name: str) -> int | None:
     if len(first) == 10 and first.isdecimal():
         return int(first)
     return None
-
-
-def number_of(site: str) -> int:
-    """Return the number of a site, which it keeps when it returns."""
-    return int(site.partition("-")[0])
 
 
 def to_json(value: Any) -> bytes:
@@ -247,32 +242,11 @@ class Offer:
         return offer
 
     def _has_valid_types(self) -> bool:
-        counts = (
-            self.step,
-            self.reached,
-            self.steps,
-            self.model,
-            self.ranks,
-            *self.still,
-            *(term.model for term in self.corrections),
-        )
-        flags = (
-            self.done,
-            self.written,
-            self.signs,
-            self.masked,
-            self.returns,
-            self.newcomer,
-            self.adds,
-            self.difference,
-        )
+        counts = (*self.still, *(term.model for term in self.corrections))
+        simple = [each for each in fields(self) if each.type in ("int", "bool", "str")]
         return (
-            all(type(count) is int for count in counts)
-            and all(type(flag) is bool for flag in flags)
-            and type(self.parent) is str
-            and type(self.unmoved) is str
-            and type(self.data) is str
-            and type(self.reports) is bool
+            all(type(getattr(self, each.name)).__name__ == each.type for each in simple)
+            and all(type(count) is int for count in counts)
             and (self.notes is None or (type(self.notes) is dict and len(to_json(self.notes)) <= LONGEST_NOTES))
             and (self.variates is None or type(self.variates) is int)
             and (self.progress is None or self.progress.is_valid())

@@ -76,10 +76,8 @@ def test_returning_models_count_by_the_samples_that_only_they_have_seen(of_run):
 
 @slow
 @pytest.mark.parametrize("store", [BUCKET, RENTED], ids=["bucket", "host"])
-def test_a_long_run_at_a_bucket_spaces_its_records_and_says_what_a_day_takes(store, monkeypatch):
+def test_a_long_run_at_a_bucket_spaces_its_records(store, monkeypatch):
     monkeypatch.setattr(fitting, "SHORT_RUN", 20)
-    monkeypatch.setattr("lightning_dopt.sites.capacity.SHORT_RUN", 0)
     monkeypatch.setattr(Crowd, "WEIGHTS", 1e6)
     crowd = Crowd([RENTED] * 2, store, pieces=1).play(seconds=200)
     assert crowd.round_steps == (24 if store == BUCKET else 8)
-    assert sum("in a day, it makes" in line for line in crowd.run.said) == 2 * (store == BUCKET)

@@ -96,7 +96,6 @@ def test_a_second_fit_with_more_epochs_goes_on_from_the_first(tmp_path, through_
     epochs = [batch.epoch for batch in first.batches]
     assert epochs == sorted(epochs)
     assert set(epochs) == set(range(8))
-    assert "had no run" not in first.said
 
 
 @pytest.mark.parametrize(("stops_early", "by_hand"), [(False, False), (True, False), (True, True)])

@@ -6,6 +6,7 @@ import pytest
 import torch
 from lightning.pytorch import Callback, LightningModule, seed_everything
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning_dopt.recipes.last_checkpoint import LastCheckpoint
 from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader, Subset, TensorDataset, random_split
@@ -14,7 +15,6 @@ from torchmetrics.classification import BinaryAUROC, BinaryF1Score, BinaryPrecis
 from torchmetrics.regression import PearsonCorrCoef
 
 from lightning_dopt import SlowLinkStrategy
-from lightning_dopt.recipes.last_checkpoint import LastCheckpoint
 from lightning_dopt.sites.features.metrics import best, roster
 from tests.support.hosted_scripts import ddp, hosted
 

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import time
+from collections.abc import Callable
 
 from lightning_dopt.comm.ledger import Ledger
-from lightning_dopt.lightning import rank_zero_warn
-from lightning_dopt.sites.options import OWNER
 from lightning_dopt.sites.site import Site
 
 LABEL = "store"
 """Entry of the ledger."""
-ADVICE_SECONDS = 120.0
-"""Time that a site must have waited before it advises longer rounds."""
 
 
 class StoreAccount:
@@ -27,11 +23,9 @@ class StoreAccount:
         self._payload = 0
         self._overhead = 0
         """Bytes of snapshots, offers and records."""
-        self._has_advised = False
 
     def start_clock(self) -> None:
         """Measure waits from now on, when the site has joined."""
-        self._joined_at = time.perf_counter()
         self._waited_before = self._ledger.entry(LABEL).stall_s
 
     @property
@@ -45,15 +39,8 @@ class StoreAccount:
         return self._payload + self._overhead
 
     def count_wait(self, seconds: float) -> None:
-        """Add the time of a sync, and tell the user once if syncs take much of the time."""
+        """Add the time of a sync."""
         self._ledger.stalled(LABEL, seconds)
-        passed = time.perf_counter() - self._joined_at
-        if self.waited > max(ADVICE_SECONDS, passed / 3) and not self._has_advised:
-            self._has_advised = True
-            rank_zero_warn(
-                f"{OWNER}: this machine has waited for rounds {self.waited / passed:.0%} of the time; make them longer; "
-                "`dopt simulate --store s3` forecasts the wait on its link"
-            )
 
     def count_bytes(self, site: Site) -> None:
         """Add what has left this machine since the last call."""
@@ -72,26 +59,14 @@ class StoreAccount:
         self._overhead = overhead
 
 
-def metrics_of(site: Site) -> dict[str, float]:
-    """Return the counts that are logged after a sync."""
-    return {
-        "comm/sites": len({offer.number for offer in site.head.counted}),
-        "comm/late_rounds": site.standing.late,
-        "comm/missed_rounds": site.standing.missed,
-        "comm/dropped_samples": site.standing.dropped,
-        "comm/skipped_steps": site.skipped,
-        "comm/received_bytes": site.client.traffic.received,
-    }
-
-
-_COUNTS = (
-    "sites",
-    "late_rounds",
-    "missed_rounds",
-    "dropped_samples",
-    "skipped_steps",
-    "received_bytes",
-    f"bytes/{LABEL}",
-)
-BEFORE_FIRST_SYNC = {f"comm/{name}": 0.0 for name in _COUNTS}
+COUNTS: dict[str, Callable[[Site], float]] = {
+    "comm/sites": lambda site: len({offer.number for offer in site.head.counted}),
+    "comm/late_rounds": lambda site: site.standing.late,
+    "comm/missed_rounds": lambda site: site.standing.missed,
+    "comm/dropped_samples": lambda site: site.standing.dropped,
+    "comm/skipped_steps": lambda site: site.skipped,
+    "comm/received_bytes": lambda site: site.client.traffic.received,
+}
+"""The counts that are logged after a sync."""
+BEFORE_FIRST_SYNC = dict.fromkeys([*COUNTS, f"comm/bytes/{LABEL}"], 0.0)
 """These let the columns of a log begin in its first row."""

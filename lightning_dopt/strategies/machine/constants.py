@@ -66,7 +66,7 @@ def constants(loop: Loop, tensors: SiteTensors) -> tuple[bytes, list[Blob]]:
     stored = {
         "about": about,
         "aliases": _describe(state, names),
-        "rest": {key: value for key, value in rest.items() if _is_storable(value)},
+        "rest": {key: value for key, value in rest.items() if isinstance(value, Tensor) or trees.can_be_sent(value)},
         "pretrained": references,
         "models": source.models,
         "untrained": saved,
@@ -137,11 +137,3 @@ def _gather(
         else:
             references[key] = [name, reference, list(value.shape), str(gathered.dtype)]
     return rest, references
-
-
-def _is_storable(value: Any) -> bool:
-    """Whether a value can be stored without pickle; extra states of modules may be any object."""
-    try:
-        return isinstance(value, Tensor) or bool(trees.pack(value))
-    except TypeError:
-        return False

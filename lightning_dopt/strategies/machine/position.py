@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -11,11 +10,6 @@ from lightning_dopt.lightning import rank_zero_info, rank_zero_warn
 from lightning_dopt.sites.data_sets import UNCOMPARED
 from lightning_dopt.strategies.base.loop import Loop
 from lightning_dopt_command.store.calendar import Calendar, LoopReport
-
-NOTABLE = 0.2
-"""A change of the run's length by this share is announced."""
-LASTING_SECONDS, LASTING_SHARE = 300.0, 0.1
-"""A change is announced once it has lasted for so long, or for this share of the run's steps."""
 
 
 class SiteLoop(Loop, Protocol):
@@ -33,12 +27,9 @@ class SiteLoop(Loop, Protocol):
 
 @dataclass
 class LengthNotice:
-    """Says what an epoch is and how many steps the run has, at the start and after a change that lasts."""
+    """Says what an epoch is and how many steps the run has: at the start, for a further machine, and once that is known."""
 
-    _said: float | None = None
-    """The last step that it has announced."""
-    _changed: tuple[int, float] | None = None
-    """The step and the time since which the run has had another length."""
+    _said: tuple[int, bool] | None = None
 
     def update(self, calendar: Calendar, own: LoopReport) -> None:
         """Print a line if there is news."""
@@ -49,23 +40,11 @@ class LengthNotice:
                 f"This machine trains with {own.limits}, but the run ends with {calendar.script.limits}, so their schedules "
                 "may differ; give all machines the same limits"
             )
-        if self._said is None or self._has_changed_for_good(calendar, own):
-            self._said = calendar.last_step()
-            self._changed = None
+        news = len(calendar.readers), math.isinf(calendar.last_step())
+        if news != self._said:
+            self._said = news
             machines = sum(reader.is_present for reader in calendar.readers.values())
             rank_zero_info(f"{_epoch_in_words(calendar, machines)}{_length_in_words(calendar)}")
-
-    def _has_changed_for_good(self, calendar: Calendar, own: LoopReport) -> bool:
-        assert self._said is not None
-        last_step = calendar.last_step()
-        # With new data in each epoch, the length is a new guess each time.
-        if math.isclose(last_step, self._said, rel_tol=NOTABLE) or own.epoch_end:
-            self._changed = None
-            return False
-        if math.isinf(self._said):
-            return True
-        step, since = self._changed = self._changed or (calendar.step, time.monotonic())
-        return calendar.step - step >= LASTING_SHARE * last_step or time.monotonic() - since >= LASTING_SECONDS
 
 
 def _epoch_in_words(calendar: Calendar, machines: int) -> str:

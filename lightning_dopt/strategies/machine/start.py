@@ -171,11 +171,6 @@ class SiteStart:
                 f"machine {name} has a different seed from the run's first machine, so machines with the same data repeat "
                 "each other's samples; pass the same number to seed_everything on all machines"
             )
-        if site.created and self._resumes:
-            url = site.client.store.url
-            rank_zero_warn(
-                f"machine {name}: {url} had no run, so the checkpoint starts a new one; is this the right address?"
-            )
 
 
 def _undo_command(site: Site, has_later_runs: bool) -> str:

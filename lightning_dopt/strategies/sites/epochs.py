@@ -367,8 +367,7 @@ class HostedLoop(TrainerLoop):
         readers = self._readers | self._calendar.readers_with(loaders.number)
         # Of several loaders, the one that decides the length of a pass is read once.
         for data in [data for data in loaders.data if data.batches == private.batches_of_a_pass(trainer)][:1]:
-            is_new = bool(trainer.reload_dataloaders_every_n_epochs and self._agreed_epoch.epoch_end)
-            check.after_epoch(trainer.current_epoch, data, self._reading.batches_of_pass, readers, is_new)
+            check.after_epoch(trainer.current_epoch, data, self._reading.batches_of_pass, readers)
 
     def note_gather(self) -> None:
         """Warn that ``all_gather`` leaves out the other machines, if the run has any."""
@@ -397,11 +396,10 @@ class HostedLoop(TrainerLoop):
     def before_batch(self) -> None:
         """Decide whether this batch ends the epoch. The machine has skipped to the step that it takes now."""
         self._step_before_batch = self.step
+        if self._script is not None:
+            self._validation_due = self._next_validation()
+            self._agree_on_decisions()
         self._schedulers.before_manual_batch()
-        if self._script is None:
-            return
-        self._validation_due = self._next_validation()
-        self._agree_on_decisions()
         if not self._is_shared:
             return
         self._schedulers.check_own_rate(self._calendar.last_step())

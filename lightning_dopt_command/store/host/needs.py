@@ -12,9 +12,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from lightning_dopt_command import atomic, units
-from lightning_dopt_command.store import kept, log, status, verdicts
+from lightning_dopt_command import atomic
+from lightning_dopt_command.store import kept, log, status
 from lightning_dopt_command.store.host.objects import OBJECTS
+from lightning_dopt_command.units import as_bytes
 
 SNAPSHOT_BYTES, WORKING_BYTES = 8, 50
 """For each trained weight: a snapshot; and the newest ones with the changes since and the model of a returning machine."""
@@ -48,14 +49,12 @@ async def announce(folder: Path, name: str, budget: int, say: Callable[[str], No
     """Say what each run needs of the host with a ``name``, and again when its traffic has doubled. Runs until cancelled."""
     announced = ""
     traffic = 0.0
-    said: set[str] = set()
     while True:
         await asyncio.sleep(LATER_LOOKS if traffic else FIRST_LOOK)
         try:
             client, _ = await status.connect(str(folder / OBJECTS), quiet=True)
             content = await client.read(log.MODEL)
             summary = await status.summary(client, rounds=1)
-            findings = await verdicts.lines(client)
         except (status.NoRunError, OSError):
             continue
         except ValueError as error:
@@ -66,12 +65,8 @@ async def announce(folder: Path, name: str, budget: int, say: Callable[[str], No
         model = json.loads(content)
         if announced != client.store.url:
             announced = client.store.url
-            findings.insert(
-                0, disk_line(model, budget, shutil.disk_usage(folder).free + _bytes_below(folder / OBJECTS, "parts"))
-            )
-        for line in findings:
-            if line and line not in said:
-                said.add(line)
+            free = shutil.disk_usage(folder).free + _bytes_below(folder / OBJECTS, "parts")
+            if line := disk_line(model, budget, free):
                 say(line)
         if summary is None or summary.head.last or not summary.head.step_seconds:
             continue
@@ -82,7 +77,7 @@ async def announce(folder: Path, name: str, budget: int, say: Callable[[str], No
             days = min(_days_left(model, summary.head), 1.0)
             if days * nbytes > NOTABLE:
                 span = "until the run ends" if days < 1 else "a day"
-                say(f"with {rounds}, this host sends about {_rounded(days * nbytes)} {span}")
+                say(f"with {rounds}, this host sends about {as_bytes(days * nbytes, 2)} {span}")
 
 
 def _days_left(model: Mapping[str, Any], head: log.Record) -> float:
@@ -96,14 +91,14 @@ def disk_line(model: Mapping[str, Any], budget: int, free: int) -> str:
     models = min(kept.MOST * SNAPSHOT_BYTES * weights, budget)
     needed = WORKING_BYTES * weights + SMALL_FILES + models
     line = (
-        f"with two machines the run needs up to {_rounded(needed)} of disk, {_rounded(models)} of it for earlier models "
-        f"(--keep_gb), and up to {_rounded(MACHINE_BYTES * weights)} for each further machine"
+        f"with two machines the run needs up to {as_bytes(needed, 2)} of disk, {as_bytes(models, 2)} of it for earlier models "
+        f"(--keep_gb), and up to {as_bytes(MACHINE_BYTES * weights, 2)} for each further machine"
     )
     keeps_none = 0 < budget < SNAPSHOT_BYTES * weights
     if keeps_none:
-        line += f"; an earlier model may take {_rounded(SNAPSHOT_BYTES * weights)}, so raise --keep_gb to keep any"
+        line += f"; an earlier model may take {as_bytes(SNAPSHOT_BYTES * weights, 2)}, so raise --keep_gb to keep any"
     if needed > free:
-        line += f"; only {_rounded(free)} are free, so make room, or use a --dir on a larger disk"
+        line += f"; only {as_bytes(free, 2)} are free, so make room, or use a --dir on a larger disk"
     return line if keeps_none or needed > min(NOTABLE, free) else ""
 
 
@@ -129,7 +124,3 @@ def _bytes_below(objects: Path, kind: str) -> int:
             with suppress(FileNotFoundError):  # deleted meanwhile
                 total += sum(Path(inner, name).stat().st_size for name in names)
     return total
-
-
-def _rounded(nbytes: float) -> str:
-    return units.fitting(units.BYTES, nbytes).written(nbytes, 2)

@@ -10,11 +10,8 @@ import torch
 
 from lightning_dopt import plans
 from lightning_dopt.sites import traffic
-from lightning_dopt_command.store import verdicts
-from lightning_dopt_command.store.client import Client
 from tests.support.crowd import BUCKET, Crowd
 from tests.support.scaled_runs import HOME, MINUTE, RENTED
-from tests.support.virtual_store import VirtualStore, run_virtually
 
 pytestmark = pytest.mark.slow
 
@@ -25,10 +22,6 @@ HOST_AT_HOME = (10, 100)
 def forecast(machines, store=RENTED, trains=True):
     lines = traffic.Lines(*(125_000 * mbit for mbit in (*HOME, *store)), latency=0.15, store_trains=trains)
     return traffic.forecast(lines, machines, Crowd.WEIGHTS, Crowd.SECONDS)
-
-
-def told_to_host(crowd):
-    return run_virtually(verdicts.lines(Client(VirtualStore(crowd.network.disk), 10.0, print)))
 
 
 def counted(record):
@@ -132,19 +125,9 @@ def named(lines):
 
 def test_a_host_at_home_names_the_surplus_machines_and_a_bucket():
     crowd = Crowd([HOME] * 5, HOST_AT_HOME).play(seconds=5 * MINUTE)
-    lines = told_to_host(crowd)
     assert not crowd.ended
     assert named(crowd.run.warnings) == {"m2", "m3", "m4", "m5"}
-    assert set() < named(lines) <= named(crowd.run.warnings)  # the first to be served has not seen the line full
-    assert any("a bucket" in line for line in lines)
-
-
-@pytest.mark.parametrize(("weights", "amount"), [(2.44e6, "at least"), (135e6, "about")])
-def test_only_a_long_download_shows_that_the_line_of_the_host_is_full(weights, amount, monkeypatch):
-    monkeypatch.setattr(Crowd, "WEIGHTS", weights)
-    crowd = Crowd([(20, 20)], (5, 20)).play(records=12)
-    (line,) = told_to_host(crowd)
-    assert f"sends {amount} " in line
+    assert any("a bucket" in line for line in crowd.run.warnings)
 
 
 @pytest.mark.parametrize("place", [0, 2])
@@ -153,7 +136,7 @@ def test_a_far_slower_line_is_named_on_all_sides_in_any_order_of_joining(place):
     lines.insert(place, (1, 10))
     crowd = Crowd(lines).play(seconds=6 * MINUTE)
     assert not crowd.ended
-    assert named(told_to_host(crowd)) == named(crowd.run.warnings) == {f"m{place + 1}"}
+    assert named(crowd.run.warnings) == {f"m{place + 1}"}
     assert sum("slows the run" in line for line in crowd.run.warnings) == 3
 
 

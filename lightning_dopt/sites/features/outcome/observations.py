@@ -26,8 +26,6 @@ class EpochRead:
     read: frozenset[int]
     readers: frozenset[int]
     """The numbers of the machines that divide the epoch, this one included."""
-    is_only_chance: bool
-    """Whether the next epoch has other data, so that it makes up for nothing."""
 
 
 @dataclass(frozen=True)

@@ -9,15 +9,12 @@ from statistics import mean
 from lightning_dopt.sites.features.outcome.observations import (
     OF_THE_RUN,
     SHARED_SAMPLES,
-    EpochRead,
     Observations,
     Report,
 )
 
 LEAST_COVERAGE = 0.85
 """Machines that draw their samples independently reach 0.75 at most. Shares that follow their speeds miss a few percent."""
-LEAST_OF_NEW_DATA = 0.7
-"""The same for a single epoch with data that do not come again."""
 MANY_EPOCHS = 10
 LEAK, FEWEST_LEAKED = 0.05, 3
 """The share and the number of another machine's validation samples from which training on them is reported."""
@@ -93,8 +90,6 @@ class Judge:
         self._is_lockstep = is_lockstep
         self.verdict = Verdict()
         self._number = number
-        self._overlapping: set[int] = set()
-        """The epochs that have missed samples because machines have read the same ones."""
         self._coverage: dict[int, float] = {}
         """By epoch. Reports have only their last epochs."""
 
@@ -129,7 +124,7 @@ class Judge:
             parts = [others[number].read[epoch] for number in numbers & others.keys() if epoch in others[number].read]
             # A machine that has come, gone or restarted within the epoch cannot tell what it has read.
             if epoch not in self._coverage and len(parts) == len(numbers):
-                self._judge_epoch(epoch, part, parts, own.report.name)
+                self._coverage[epoch] = len(part.chosen & part.read.union(*parts)) / len(part.chosen)
         if not self._coverage:
             return
         coverage = self.verdict.coverage = mean(self._coverage.values())
@@ -141,22 +136,6 @@ class Judge:
                 "coverage",
                 f"an epoch reads only {coverage:.0%} of the training data of machine {own.report.name} on average; {LOCKSTEP}",
             )
-
-    def _judge_epoch(self, epoch: int, own: EpochRead, others: Sequence[frozenset[int]], name: str) -> None:
-        parts = [own.chosen & part for part in (own.read, *others)]
-        distinct = len(own.chosen & own.read.union(*others))
-        coverage = self._coverage[epoch] = distinct / len(own.chosen)
-        if coverage >= LEAST_COVERAGE:
-            return
-        line = f"epoch {epoch} has read only {coverage:.0%} of the training data of machine {name}"
-        if sum(map(len, parts)) - distinct > (1 - LEAST_COVERAGE) * len(own.chosen):
-            self._overlapping.add(epoch)
-        if {epoch - 1, epoch} <= self._overlapping:
-            self._find(
-                "coverage", f"{line}, and other samples twice: the machines' samplers do not draw alike; {LOCKSTEP}"
-            )
-        elif own.is_only_chance and coverage < LEAST_OF_NEW_DATA:
-            self._find("coverage", f"{line}, which the next epoch replaces; {LOCKSTEP}")
 
     def _judge_batches(self, own: Report, others: Mapping[int, Report]) -> None:
         compared = [other for other in others.values() if other.first_samples]

@@ -20,7 +20,6 @@ from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.processes import launcher
 from lightning_dopt.sites.features.outcome.exchange import CheckExchange
 from lightning_dopt.sites.features.outcome.observations import OF_THE_RUN, SHARED_SAMPLES, EpochRead
-from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
 from lightning_dopt.strategies.machine.batches import BatchSums
 from lightning_dopt.strategies.machine.datasets import keyed_hash
 from lightning_dopt.strategies.machine.features.base import Feature
@@ -52,8 +51,7 @@ def find(rounds: SiteRounds, kind: str, line: str) -> None:
         rank_zero_warn(line)
     elif check.exchange is not None:
         check.exchange.found.setdefault(kind, line)
-        # A gather between steps only reports. A cosine that rises again may be meant, and does so under DDP too.
-        if (kind == "gather" and check.is_in_step) or (kind == "schedule" and line.endswith(LOCKSTEP)):
+        if kind == "schedule" or (kind == "gather" and check.is_in_step):  # a gather between steps only reports
             check.fault = line
 
 
@@ -142,7 +140,7 @@ class SelfCheck(Feature):
 
     # ------------------------------------------------------------------ epochs
 
-    def after_epoch(self, epoch: int, data: TrainingData, batches: int, readers: Collection[int], is_new: bool) -> None:
+    def after_epoch(self, epoch: int, data: TrainingData, batches: int, readers: Collection[int]) -> None:
         """Note that this machine has read so many batches of a loader in an epoch, from its start to its end. Collective.
 
         Args:
@@ -150,7 +148,6 @@ class SelfCheck(Feature):
             data: The loader.
             batches: This rank's batches.
             readers: The numbers of the machines that have divided the epoch.
-            is_new: Whether the next epoch may have other data.
         """
         if data.order is None or self._samples.is_private:
             return
@@ -162,7 +159,7 @@ class SelfCheck(Feature):
         of_ranks = chosen.intersection(_lowest(self._leader.gather(read), CHOSEN).tolist())
         if self.exchange is None or not chosen:
             return
-        epochs = {**self.exchange.own.epochs, epoch: EpochRead(chosen, of_ranks, frozenset(readers), is_new)}
+        epochs = {**self.exchange.own.epochs, epoch: EpochRead(chosen, of_ranks, frozenset(readers))}
         epochs = dict(list(epochs.items())[-KEPT_EPOCHS:])
         self._observe(epochs=epochs)
         self._report(read={number: part.read for number, part in epochs.items()}, training_name=data.name or "")

@@ -26,7 +26,6 @@ from lightning_dopt.sites import snapshots, trees
 from lightning_dopt.sites.features.metrics.best import BestExchange, Candidate, Choice, Claim, is_same, quality
 from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.machine.tensors import is_sharded
-from lightning_dopt.strategies.sites.metrics.merging import can_be_sent
 from lightning_dopt.strategies.sites.metrics.monitors import KeptScores
 
 _OF_THE_MACHINE = (
@@ -227,7 +226,7 @@ def _read(own_path: str) -> dict[str, Any]:
 
 def _hashes(state: Mapping[str, Any]) -> dict[str, str]:
     """Return the hash of each entry of a state dict; none if one cannot be sent."""
-    if not all(map(can_be_sent, state.values())):
+    if not all(map(trees.can_be_sent, state.values())):
         return {}
     return {name: snapshots.digest_of(trees.stream(value))[:16] for name, value in state.items()}
 
@@ -235,13 +234,15 @@ def _hashes(state: Mapping[str, Any]) -> dict[str, str]:
 def _content(trainer: Any, path: str, names: list[str]) -> dict[str, Any]:
     """Return the part of a checkpoint that other machines need."""
     checkpoint = _read(path)
-    content = {key: value for key, value in checkpoint.items() if key not in _OF_THE_MACHINE and can_be_sent(value)}
+    content = {
+        key: value for key, value in checkpoint.items() if key not in _OF_THE_MACHINE and trees.can_be_sent(value)
+    }
     content.pop(type(trainer.datamodule).__qualname__, None)
     if "callbacks" in checkpoint:
         # The user's callbacks may hold averaged weights. The states of ours and of savers describe this machine.
         keys = {callback.state_key for callback in trainer.callbacks if _may_hold_weights(callback)}
         states = checkpoint["callbacks"].items()
-        content["callbacks"] = {key: state for key, state in states if key in keys and can_be_sent(state)}
+        content["callbacks"] = {key: state for key, state in states if key in keys and trees.can_be_sent(state)}
     return content | {"state_dict": {name: checkpoint["state_dict"][name] for name in names}}
 
 

@@ -187,7 +187,7 @@ def name_of(trainer: Any, metric: Metric) -> str:
 def must_stay(trainer: Any, metric: Metric) -> bool:
     """Return whether the states of a metric may not or cannot leave this machine. Collective."""
     is_private = sums.holds_samples(metric) and not getattr(metric, SENDS_SAMPLES, False)
-    return not trainer.strategy.reduce_boolean_decision(not is_private and can_be_sent(sums.states_of(metric)))
+    return not trainer.strategy.reduce_boolean_decision(not is_private and trees.can_be_sent(sums.states_of(metric)))
 
 
 def refuse_samples(metric: str, machine: str | None) -> None:
@@ -205,12 +205,3 @@ def flattened(loaders: Any) -> list[Any]:
     if loaders is None:
         return []
     return list(map(unwrapped, CombinedLoader(loaders).flattened))
-
-
-def can_be_sent(value: Any) -> bool:
-    """Return whether a value consists of plain data, and of dense tensors of the usual types."""
-    try:
-        next(trees.stream(value))
-    except (TypeError, KeyError, RuntimeError):
-        return False
-    return True
