@@ -56,7 +56,7 @@ class RoundsCallback(Callback):
                 rank_zero_info("With closer=..., metrics and the best checkpoint cover this machine only")
         return self._metrics
 
-    def _count_scores_once(self, trainer: Trainer) -> None:
+    def _count_scores_once(self, trainer: Any) -> None:
         def is_of_validation(name: str | None) -> bool:
             return name is None or name not in _private.logged_in_training(trainer, {name})
 
