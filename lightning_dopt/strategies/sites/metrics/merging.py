@@ -41,7 +41,7 @@ class MergedValidation:
 
     def __init__(self, trainer: Any, exchange: Callable[[str, Any, Merge], Merged], others: Others) -> None:
         self.trainer = trainer
-        self._others = others
+        self.others = others
         self._results: list[Merged] = []
         self.values: dict[str, float] = {}
         """The merged values by name. The loss is always among them, for ``dopt status``."""
@@ -59,7 +59,7 @@ class MergedValidation:
     def attach(self, stack: ExitStack) -> None:
         """Merge metrics until the stack is closed."""
         _private.before_reduction(stack, self.trainer, self._merge_logged)
-        if not self._others["have_other_data"]:
+        if not self.others["have_other_data"]:
             return
         _private.replace_sync(stack, self._merge_states)
         gather = LightningModule.all_gather
@@ -77,7 +77,7 @@ class MergedValidation:
 
     def explain(self) -> None:
         """Say what the validation has not covered."""
-        if self._others["have_other_data"] and self._local:
+        if self.others["have_other_data"] and self._local:
             say_once(
                 f"The machines have different data, and these cover this machine only: {', '.join(sorted(self._local))}"
             )
@@ -164,7 +164,7 @@ class MergedValidation:
             return False
         name = name_of(self.trainer, metric)
         if must_stay(self.trainer, metric):
-            refuse_samples(name, self._others["first"])
+            refuse_samples(name, self.others["first"])
             self._local.add(name)
             self._results.append(Merged(value=None, datasets=1, missing=[]))
             return False
@@ -187,7 +187,7 @@ def name_of(trainer: Any, metric: Metric) -> str:
 def must_stay(trainer: Any, metric: Metric) -> bool:
     """Return whether the states of a metric may not or cannot leave this machine. Collective."""
     is_private = sums.holds_samples(metric) and not getattr(metric, SENDS_SAMPLES, False)
-    return not trainer.strategy.reduce_boolean_decision(not is_private and can_be_sent(sums.states_of(metric)))
+    return not trainer.strategy.reduce_boolean_decision(not is_private and trees.can_be_sent(sums.states_of(metric)))
 
 
 def refuse_samples(metric: str, machine: str | None) -> None:
@@ -205,12 +205,3 @@ def flattened(loaders: Any) -> list[Any]:
     if loaders is None:
         return []
     return list(map(unwrapped, CombinedLoader(loaders).flattened))
-
-
-def can_be_sent(value: Any) -> bool:
-    """Return whether a value consists of plain data, and of dense tensors of the usual types."""
-    try:
-        next(trees.stream(value))
-    except (TypeError, KeyError, RuntimeError):
-        return False
-    return True
