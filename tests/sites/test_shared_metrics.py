@@ -276,28 +276,6 @@ def test_frequent_validations_score_the_shared_model_and_are_no_plateau(tmp_path
         assert {batch.lr for batch in outcome.batches} == {0.01}
 
 
-def test_a_monitor_of_the_script_does_not_lose_patience_over_one_model(tmp_path):
-    class Stops(Callback):
-        monitor, patience = "val_loss", 1
-
-        def __init__(self):
-            self.scores = []
-
-        def on_validation_end(self, trainer, module):
-            if not trainer.sanity_checking:
-                self.scores.append(trainer.callback_metrics[self.monitor].item())
-
-    def script(machine):
-        stopper = Stops()
-        trainer = machine.trainer([stopper], max_epochs=8, strategy=SlowLinkStrategy(12, fragments=1))
-        trainer.fit(Net(), loader(16, 5 * machine.number), loader(16, 5 * machine.number))
-        return stopper.scores
-
-    for outcome in hosted(script, tmp_path):
-        assert outcome.result == list(dict.fromkeys(each.metrics["val_loss"] for each in outcome.validations))
-        assert len(outcome.result) < len(outcome.validations)
-
-
 def test_the_best_checkpoint_of_the_recipes_is_chosen_on_the_data_of_all_machines(tmp_path):
     def script(machine):
         saver = LastCheckpoint("saved", best="val_rising")

@@ -56,7 +56,7 @@ class RoundsCallback(Callback):
                 rank_zero_info("With closer=..., metrics and the best checkpoint cover this machine only")
         return self._metrics
 
-    def _count_scores_once(self, trainer: Any) -> None:
+    def _count_scores_once(self, trainer: Trainer) -> None:
         def is_of_validation(name: str | None) -> bool:
             return name is None or name not in _private.logged_in_training(trainer, {name})
 
@@ -66,11 +66,6 @@ class RoundsCallback(Callback):
         count_once = self.rounds.validations.count_once
         count_once(ReduceLROnPlateau, "step", follows_validation)
         count_once(EarlyStopping, _private.STOPPING_CHECK, lambda stopper: is_of_validation(stopper.monitor))
-        # Other callbacks with its options count in one of these hooks.
-        for each in trainer.callbacks:
-            if hasattr(each, "patience") and hasattr(each, "monitor") and not isinstance(each, EarlyStopping):
-                for hook in ("on_validation_epoch_end", "on_validation_end", "on_train_epoch_end"):
-                    count_once(type(each), hook, lambda stopper: is_of_validation(stopper.monitor))
 
     def _watch_sanity_check(self, trainer: Trainer) -> None:
         def note(metric: Metric) -> bool:
