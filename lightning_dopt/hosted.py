@@ -17,9 +17,9 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.processes import hosted_nodes, launcher
 from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.checks import refuse_hosted_run
+from lightning_dopt.strategies.hosted.link import BetweenMachines, rounds_of
+from lightning_dopt.strategies.hosted.strategy import AtSite, SiteStrategy
 from lightning_dopt.strategies.machine.options import options_for_site
-from lightning_dopt.strategies.sites.link import BetweenMachines, rounds_of
-from lightning_dopt.strategies.sites.strategy import AtSite, SiteStrategy
 
 
 class _Relay:

@@ -41,7 +41,7 @@ SHORT_NAMES = (
     "asynchronous bilevel binary elastic experts federated forecast inference messages pipeline sharded zeroth_order"
 )
 EXTENSIONS = {
-    "hosted runs": """hosted sites strategies/machine strategies/sites strategies/restarts comm/relayed checkpoints/foreign
+    "hosted runs": """hosted sites strategies/machine strategies/hosted strategies/restarts comm/relayed checkpoints/foreign
         processes/launcher processes/hosted_nodes processes/pauses""",
     "split models": "strategies/pipeline strategies/sharded strategies/sequence_parallel strategies/local_learning",
     "tools": "cli comparison export engine/forecast pretrained callbacks tools recipes",
@@ -66,12 +66,12 @@ CEILINGS = {
 ALL_LINES = 106_175
 """The most that all ceilings may add up to."""
 CORE_CALLBACKS = {("callbacks", f"low_rank{part}") for part in ("", "_checks", "_files", "_start")}
-_FAMILIES = "asynchronous bilevel elastic local_learning pipeline sequence_parallel sharded sites zeroth_order"
+_FAMILIES = "asynchronous bilevel elastic hosted local_learning pipeline sequence_parallel sharded zeroth_order"
 FAMILIES = _FAMILIES.split()
 BETWEEN_FAMILIES = {
     ("local_learning", "pipeline"),  # cuts a network as a pipeline does
     ("pipeline", "local_learning"),  # lets its stages learn on their own
-    ("sites", "sharded"),  # a site may shard its replica
+    ("hosted", "sharded"),  # a site may shard its replica
 }
 RUNTIMES = ("runtime", "split", "experts")
 EXCEPTIONS = {
@@ -238,7 +238,7 @@ def test_only_lists_of_names_and_commands_import_contrib() -> None:
 
 def test_no_runtime_imports_lightning_or_a_strategy() -> None:
     found = [(here, there) for here, there in imports() if is_runtime(here)]
-    assert {family(here) for here, _ in found} == set(FAMILIES) - {"local_learning", "sites"}  # the latter has a layer
+    assert {family(here) for here, _ in found} == set(FAMILIES) - {"local_learning", "hosted"}  # the latter has a layer
     wall = ORDER.index("lightning")
     assert not [(here, there) for here, there in found if not is_runtime(there) and ORDER.index(place(there)) >= wall]
 

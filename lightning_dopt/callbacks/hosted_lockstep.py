@@ -16,9 +16,9 @@ from lightning_dopt.lightning import Callback, LightningModule
 from lightning_dopt.processes import launcher
 from lightning_dopt.sites.features.outcome.observations import Observations, Report
 from lightning_dopt.sites.features.outcome.verdict import Judge
+from lightning_dopt.strategies.hosted.metrics.best import copy_to_machines
 from lightning_dopt.strategies.machine.features.self_check import OBSERVED_PASSES, described
 from lightning_dopt.strategies.machine.samples import TRAINED, VALIDATED, SampleWatch
-from lightning_dopt.strategies.sites.metrics.best import copy_to_machines
 
 
 class LockstepCheck(Callback):

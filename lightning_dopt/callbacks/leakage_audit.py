@@ -15,9 +15,9 @@ from lightning_dopt.privacy.audit import Finding, GenerativePrior, Neighbor, Pri
 from lightning_dopt.privacy.audit.finding import Attack
 from lightning_dopt.privacy.audit.machine import OtherMachine
 from lightning_dopt.strategies.base.copied import copied
+from lightning_dopt.strategies.hosted.link import BetweenMachines
 from lightning_dopt.strategies.link import BetweenRanks, LinkRounds, has_other_machines, link_of
 from lightning_dopt.strategies.replica import ReplicaStrategy
-from lightning_dopt.strategies.sites.link import BetweenMachines
 
 
 class LeakageAudit(Callback):

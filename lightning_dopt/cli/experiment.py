@@ -13,7 +13,7 @@ from typing_extensions import override
 from lightning_dopt.checkpoints import whole_files
 from lightning_dopt.lightning import Callback, LightningModule
 from lightning_dopt.strategies import ElasticStrategy
-from lightning_dopt.strategies.sites.strategy import AtSite
+from lightning_dopt.strategies.hosted.strategy import AtSite
 from lightning_dopt_command.errors import BadInputError
 from lightning_dopt_command.system import files
 

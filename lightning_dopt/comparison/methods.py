@@ -22,7 +22,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import ParallelStrategy, StrategyRegistry
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.strategies import NAMES, WITHOUT_PLAN, ElasticStrategy, ReplicaStrategy
-from lightning_dopt.strategies.sites.strategy import AtSite
+from lightning_dopt.strategies.hosted.strategy import AtSite
 from lightning_dopt.topology import Groups
 
 Method = Plan | ParallelStrategy | LowRank | str

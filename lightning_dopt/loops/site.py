@@ -31,13 +31,13 @@ from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.processes import failure, launcher
 from lightning_dopt.sites.layout import check_plan
 from lightning_dopt.sites.options import SiteOptions
+from lightning_dopt.strategies.hosted.link import BetweenMachines
 from lightning_dopt.strategies.link import LinkRounds
 from lightning_dopt.strategies.machine.batches import length_of
 from lightning_dopt.strategies.machine.features.metrics import MetricSharing
 from lightning_dopt.strategies.machine.leader import Leader, StoppedError
 from lightning_dopt.strategies.machine.options import begin_fit, store_url
 from lightning_dopt.strategies.machine.rounds import SiteRounds
-from lightning_dopt.strategies.sites.link import BetweenMachines
 from lightning_dopt_command.store.log import SECRET
 
 T = TypeVar("T")

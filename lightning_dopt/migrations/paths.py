@@ -43,6 +43,7 @@ _MOVED = {
     "strategies.named": "strategies",
     "strategies.resume": "checkpoints",
     "strategies.sequence": "strategies.sequence_parallel.strategy",
+    "strategies.sites": "strategies.hosted",
     "what": "sync.what",
 }
 """The earlier and the present path of a class, a module, or a package with all its modules."""

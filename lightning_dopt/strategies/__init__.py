@@ -24,13 +24,13 @@ from lightning_dopt.strategies.compression import (
 from lightning_dopt.strategies.elastic import ElasticStrategy
 from lightning_dopt.strategies.elastic.diloco import ElasticDiLoCoStrategy
 from lightning_dopt.strategies.gossip import GossipStrategy, WeightedGossipStrategy
+from lightning_dopt.strategies.hosted import ShardedSiteStrategy, SiteStrategy, foreign
 from lightning_dopt.strategies.local_updates import DiLoCoStrategy, LocalSGDStrategy, LoFiStrategy
 from lightning_dopt.strategies.pipeline import PipelineStrategy
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sequence_parallel.strategy import SequenceParallelStrategy
 from lightning_dopt.strategies.sharded import ShardedStrategy, folders
 from lightning_dopt.strategies.sharded.runtime import ShardCodecs, qsdp, zeropp
-from lightning_dopt.strategies.sites import ShardedSiteStrategy, SiteStrategy, foreign
 from lightning_dopt.strategies.slow_link import PooledStrategy, SlowLinkStrategy
 from lightning_dopt.strategies.zeroth_order import ZerothOrderStrategy
 

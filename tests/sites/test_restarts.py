@@ -11,7 +11,7 @@ from lightning.pytorch.loggers import CSVLogger
 import lightning_dopt as dopt
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.processes import save_times
-from lightning_dopt.strategies.sites import restart
+from lightning_dopt.strategies.hosted import restart
 from lightning_dopt_command.store.progress import CommandProgress
 from tests.support.hosted_scripts import ddp, hosted
 from tests.support.lines import Line, points

@@ -29,7 +29,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning_dopt.processes import save_times
 from lightning_dopt.sites import closing, heartbeats
 from lightning_dopt.sites.pace import Pace
-from lightning_dopt.strategies.sites import restart
+from lightning_dopt.strategies.hosted import restart
 from lightning_dopt_command.store import stores
 from tests.support.ports import free_port
 

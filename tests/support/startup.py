@@ -23,7 +23,7 @@ from lightning.pytorch.trainer.connectors.logger_connector.result import _Result
 
 from lightning_dopt import CompressedDDPStrategy, DiLoCoStrategy, SlowLinkStrategy
 from lightning_dopt.lightning import _private
-from lightning_dopt.strategies.sites import foreign
+from lightning_dopt.strategies.hosted import foreign
 from tests.support.clock import ignore_load
 from tests.support.full import FULL
 from tests.support.ports import free_port

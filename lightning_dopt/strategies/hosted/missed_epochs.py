@@ -8,8 +8,8 @@ from lightning_dopt.errors import Refusal
 from lightning_dopt.lightning import EarlyStopping, ProgressBar, rank_zero_warn
 from lightning_dopt.strategies.base.schedules import out_of_order
 from lightning_dopt.strategies.base.step_schedulers import schedulers_of
+from lightning_dopt.strategies.hosted import _private_epochs as private
 from lightning_dopt.strategies.machine.features.whole_model import WholeModel
-from lightning_dopt.strategies.sites import _private_epochs as private
 
 
 def pass_epochs(trainer: Any, until: int, model: WholeModel | None) -> None:

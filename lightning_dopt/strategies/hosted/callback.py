@@ -14,14 +14,14 @@ from lightning_dopt.lightning import Callback, EarlyStopping, LightningModule, T
 from lightning_dopt.lightning._private import logs_batch, unwrap_optimizer
 from lightning_dopt.strategies.base import log_rows
 from lightning_dopt.strategies.base.losses import validation_loss
+from lightning_dopt.strategies.hosted.epochs import HostedLoop
+from lightning_dopt.strategies.hosted.metrics import _private, merging
+from lightning_dopt.strategies.hosted.metrics.shared import SharedMetrics
 from lightning_dopt.strategies.machine.accounting import BEFORE_FIRST_SYNC
 from lightning_dopt.strategies.machine.batches import count_of, length_of
 from lightning_dopt.strategies.machine.features.metrics import MetricSharing
 from lightning_dopt.strategies.machine.features.reporter import StatusReports, add_validation
 from lightning_dopt.strategies.machine.rounds import SiteRounds
-from lightning_dopt.strategies.sites.epochs import HostedLoop
-from lightning_dopt.strategies.sites.metrics import _private, merging
-from lightning_dopt.strategies.sites.metrics.shared import SharedMetrics
 
 
 class RoundsCallback(Callback):

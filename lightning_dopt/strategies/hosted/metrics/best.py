@@ -25,8 +25,8 @@ from lightning_dopt.lowrank.merged import unmerge_checkpoint
 from lightning_dopt.sites import snapshots, trees
 from lightning_dopt.sites.features.metrics.best import BestExchange, Candidate, Choice, Claim, is_same, quality
 from lightning_dopt.strategies.base.loop import TrainerLoop
+from lightning_dopt.strategies.hosted.metrics.monitors import KeptScores
 from lightning_dopt.strategies.machine.tensors import is_sharded
-from lightning_dopt.strategies.sites.metrics.monitors import KeptScores
 
 _OF_THE_MACHINE = (
     "callbacks",

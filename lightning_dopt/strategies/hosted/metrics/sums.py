@@ -12,7 +12,7 @@ from torchmetrics import Metric
 from torchmetrics.utilities.data import dim_zero_cat, dim_zero_max, dim_zero_mean, dim_zero_min, dim_zero_sum
 
 from lightning_dopt.lightning import move_data_to_device
-from lightning_dopt.strategies.sites.metrics import _private
+from lightning_dopt.strategies.hosted.metrics import _private
 
 Sum: TypeAlias = tuple[str, float, float]
 """A reduction, a value and a weight. The value of a mean is the weighted sum."""

@@ -19,8 +19,8 @@ from lightning_dopt.lightning._private import logs_batch
 from lightning_dopt.sites import trees
 from lightning_dopt.sites.features.metrics.exchange import Merge, Merged, Others
 from lightning_dopt.strategies.base.losses import loss_name, scalar
-from lightning_dopt.strategies.sites.metrics import _private, sums
-from lightning_dopt.strategies.sites.metrics.monitors import monitored
+from lightning_dopt.strategies.hosted.metrics import _private, sums
+from lightning_dopt.strategies.hosted.metrics.monitors import monitored
 
 OF_THE_MACHINE = ("comm/", "consensus/", "merge/", "time/")
 """The package's own metrics, which describe a machine and not the validation data."""

@@ -45,16 +45,16 @@ from lightning_dopt.strategies.base import BaseStrategy
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.driver import MachineEngine
 from lightning_dopt.strategies.base.outer_momentum import few_rounds
+from lightning_dopt.strategies.hosted import trials
+from lightning_dopt.strategies.hosted.callback import RoundsCallback
+from lightning_dopt.strategies.hosted.epochs import HostedLoop
+from lightning_dopt.strategies.hosted.metrics.later import share_evaluation
+from lightning_dopt.strategies.hosted.restart import SiteRestart
 from lightning_dopt.strategies.machine.leader import Leader, StoppedError
 from lightning_dopt.strategies.machine.options import begin_fit, store_url
 from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sharded import ShardedStrategy
-from lightning_dopt.strategies.sites import trials
-from lightning_dopt.strategies.sites.callback import RoundsCallback
-from lightning_dopt.strategies.sites.epochs import HostedLoop
-from lightning_dopt.strategies.sites.metrics.later import share_evaluation
-from lightning_dopt.strategies.sites.restart import SiteRestart
 from lightning_dopt_command.store import series
 from lightning_dopt_command.store.log import SECRET
 

@@ -9,10 +9,10 @@ from typing import Any
 from lightning_dopt.lightning import SIGTERMException, rank_zero_info
 from lightning_dopt.processes import launcher
 from lightning_dopt.sites.features.metrics import later
+from lightning_dopt.strategies.hosted.metrics import _private
+from lightning_dopt.strategies.hosted.metrics.merging import MergedValidation, flattened
 from lightning_dopt.strategies.machine.features.metrics import digest_of
 from lightning_dopt.strategies.machine.identity import DataNames
-from lightning_dopt.strategies.sites.metrics import _private
-from lightning_dopt.strategies.sites.metrics.merging import MergedValidation, flattened
 
 
 def share_evaluation(trainer: Any, stack: ExitStack) -> None:

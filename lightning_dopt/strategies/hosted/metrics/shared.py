@@ -15,12 +15,12 @@ from lightning_dopt.sites.features.metrics.roster import ENDING, Profile
 from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
 from lightning_dopt.sites.joining import polled
 from lightning_dopt.sites.patience import LONGEST_WAIT
+from lightning_dopt.strategies.hosted.metrics import _private, merging
+from lightning_dopt.strategies.hosted.metrics.best import NO_BEST, Adopted, BestCheckpoints
+from lightning_dopt.strategies.hosted.metrics.merging import MergedValidation, flattened
+from lightning_dopt.strategies.hosted.metrics.monitors import monitored
 from lightning_dopt.strategies.machine.features.metrics import MetricSharing
 from lightning_dopt.strategies.machine.features.self_check import SelfCheck
-from lightning_dopt.strategies.sites.metrics import _private, merging
-from lightning_dopt.strategies.sites.metrics.best import NO_BEST, Adopted, BestCheckpoints
-from lightning_dopt.strategies.sites.metrics.merging import MergedValidation, flattened
-from lightning_dopt.strategies.sites.metrics.monitors import monitored
 
 
 class SharedMetrics:

@@ -18,17 +18,17 @@ from lightning_dopt.lightning import Trainer, _private, rank_zero_info
 from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
 from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.base.schedules import whole_steps
+from lightning_dopt.strategies.hosted import _private_epochs as private
+from lightning_dopt.strategies.hosted import lengths, limits
+from lightning_dopt.strategies.hosted.decisions import Decisions
+from lightning_dopt.strategies.hosted.missed_epochs import pass_epochs
+from lightning_dopt.strategies.hosted.reading import PassCounter
+from lightning_dopt.strategies.hosted.step_schedulers import HostedSchedulers
 from lightning_dopt.strategies.machine import schedules
 from lightning_dopt.strategies.machine.features.self_check import SelfCheck, find
 from lightning_dopt.strategies.machine.features.whole_model import WholeModel
 from lightning_dopt.strategies.machine.first_pass import shared_seed
 from lightning_dopt.strategies.machine.rounds import SiteRounds
-from lightning_dopt.strategies.sites import _private_epochs as private
-from lightning_dopt.strategies.sites import lengths, limits
-from lightning_dopt.strategies.sites.decisions import Decisions
-from lightning_dopt.strategies.sites.missed_epochs import pass_epochs
-from lightning_dopt.strategies.sites.reading import PassCounter
-from lightning_dopt.strategies.sites.step_schedulers import HostedSchedulers
 from lightning_dopt_command.store.calendar import AT_LIMIT, Calendar, LoopReport
 
 

@@ -11,11 +11,11 @@ from typing_extensions import override
 
 from lightning_dopt.plan import Plan
 from lightning_dopt.privacy.audit.machine import OtherMachine
+from lightning_dopt.strategies.hosted.callback import RoundsCallback
 from lightning_dopt.strategies.link import LinkRounds
 from lightning_dopt.strategies.machine.features.calendar import RunCalendar
 from lightning_dopt.strategies.machine.features.reporter import Reporter, add_validation, reporter_of
 from lightning_dopt.strategies.machine.rounds import SiteRounds
-from lightning_dopt.strategies.sites.callback import RoundsCallback
 
 
 class BetweenMachines(LinkRounds):

@@ -6,7 +6,7 @@ import math
 from typing import Any
 
 from lightning_dopt.checkpoints import _private_loops as loops
-from lightning_dopt.strategies.sites import _private_epochs as private
+from lightning_dopt.strategies.hosted import _private_epochs as private
 
 
 class PassCounter:

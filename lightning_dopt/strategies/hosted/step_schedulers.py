@@ -10,8 +10,8 @@ from typing import Any
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
 from lightning_dopt.strategies.base.step_schedulers import StepSchedulers, schedulers_of
+from lightning_dopt.strategies.hosted.reading import PassCounter
 from lightning_dopt.strategies.machine import schedules
-from lightning_dopt.strategies.sites.reading import PassCounter
 
 NEAR = 0.1
 """Two lengths that differ by less than this share count as one."""

@@ -7,7 +7,7 @@ from typing import Any
 
 from lightning_dopt.checkpoints._private_loops import validation_seconds
 from lightning_dopt.lightning import EarlyStopping, Timer
-from lightning_dopt.strategies.sites._private_epochs import seconds_of
+from lightning_dopt.strategies.hosted._private_epochs import seconds_of
 from lightning_dopt_command.store.calendar import AT_LIMIT, ON_REQUEST, OUT_OF_TIME, ROUNDING, Calendar
 
 

@@ -10,6 +10,6 @@ other fits        ``trials`` (tuners), ``foreign`` (without a strategy of ours)
 ================  ===========================================================================================
 """
 
-from lightning_dopt.strategies.sites.strategy import ShardedSiteStrategy, SiteStrategy
+from lightning_dopt.strategies.hosted.strategy import ShardedSiteStrategy, SiteStrategy
 
 __all__ = ["ShardedSiteStrategy", "SiteStrategy"]
