@@ -168,8 +168,8 @@ def _check_libraries() -> None:
     from importlib.metadata import version  # which the quick commands do without
 
     found = version("jsonargparse")
-    if not found.startswith("4.") or int(found.split(".")[1]) < 49:
-        raise BadInputError(f'cannot use jsonargparse {found}: pip install "jsonargparse[signatures]>=4.49,<5"')
+    if not found.startswith("4.") or int(found.split(".")[1]) < 51:
+        raise BadInputError(f'cannot use jsonargparse {found}: pip install "jsonargparse[signatures]>=4.51,<5"')
 
 
 @contextmanager

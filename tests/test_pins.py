@@ -49,10 +49,10 @@ def test_what_counts_the_updates_of_metrics_names_the_version_that_it_needs(monk
         metrics_of(Measured(), "PipelineStrategy")
 
 
-@pytest.mark.parametrize("version", ["3.13.1", "4.48.0", "5.0.0"])
+@pytest.mark.parametrize("version", ["3.13.1", "4.50.0", "5.0.0"])
 def test_the_command_names_the_jsonargparse_that_it_needs(version, monkeypatch, capsys):
     monkeypatch.setattr(metadata, "version", {"jsonargparse": version}.get)
     main(["list"])
     with pytest.raises(SystemExit, match="2"):
         main(["describe", "gossip"])
-    assert capsys.readouterr().err.endswith(f'{version}: pip install "jsonargparse[signatures]>=4.49,<5"\n')
+    assert capsys.readouterr().err.endswith(f'{version}: pip install "jsonargparse[signatures]>=4.51,<5"\n')
