@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 import os
-import warnings
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -15,6 +15,7 @@ from lightning_dopt.files.text import CutOffError, File, FileError, lines
 _DELIMITERS = ",;\t|"
 _OFTEN_UNQUOTED = "\t|"
 """Many programs write these delimiters without any quoting, as for the data sets of GLUE."""
+_IF_ROWS = "if these lines are rows, put that text in quotes and double its own, else save the table as JSONL"
 _TITLE_LINES = 20
 """Lines with content among which the header must be."""
 
@@ -120,7 +121,11 @@ def _quoted(file: File, encoding: str | None, table: Table, rest: Iterable[str])
 
 
 def _is_unquoted(file: File, encoding: str | None, table: Table) -> bool:
-    """Check that each line is a whole row, and that the quotes of some cell are not those of CSV."""
+    """Check that each line is a whole row, and that the quotes of some cell are not those of CSV.
+
+    Raises:
+        FileError: each line is a whole row, but the quotes may also join lines.
+    """
     opened = None
     is_certain = False
     with suppress(FileError):  # it is raised when the rows before it have been read
@@ -136,10 +141,16 @@ def _is_unquoted(file: File, encoding: str | None, table: Table) -> bool:
                 if '"' not in inner:
                     opened = opened or number
                 is_certain |= '"' in inner[:-1]
-    if opened and not is_certain:
-        message = f"{file}, line {opened}: a quote is not closed; each line is read as a row, with quotes as text"
-        warnings.warn(message, stacklevel=1)
+    if opened and not is_certain and _is_csv(islice(lines(file, encoding), table.line, None), table.delimiter):
+        raise FileError(f"{file}, line {opened}: a quote is closed only in a later line; {_IF_ROWS}")
     return is_certain or opened is not None
+
+
+def _is_csv(rest: Iterable[str], delimiter: str) -> bool:
+    with suppress(csv.Error):
+        deque(csv.reader(rest, delimiter=delimiter, strict=True, skipinitialspace=True), maxlen=0)
+        return True
+    return False
 
 
 def _look_like_rows(joined: list[str], table: Table) -> bool:
@@ -187,9 +198,7 @@ def _rows(file: File, table: Table, rest: Iterable[str], keep_spaces: bool) -> I
         kind = CutOffError if not table.ends_line and number == table.line + reader.line_num else FileError
         raise kind(f"{file}, line {number}: a quote is not closed, or not doubled in a text ({error})") from error
     if doubt and not needs_quotes:
-        raise FileError(
-            f"{doubt}; if they are rows, put that text in quotes and double its own, else save the table as JSONL"
-        )
+        raise FileError(f"{doubt}; {_IF_ROWS}")
 
 
 def _with_spaces(cells: list[str], row: list[str], delimiter: str) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import io
 import json
 import os
@@ -46,6 +47,7 @@ _NOT_TEXT = {
     rb"\{\\rtf": "is rich text (RTF); save it as plain text",
 }
 _START = 512
+_MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _UNDECODED = re.compile("[\udc80-\udcff]")
 
 
@@ -75,6 +77,11 @@ def first_line(error: BaseException) -> str:
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
 
+def encoding_of(start: bytes, unmarked: str | None = None) -> str:
+    """Return the encoding that a byte order mark at the start of a file names, or else ``unmarked``, or else UTF-8."""
+    return json.detect_encoding(start).removesuffix("-sig") if start.startswith(_MARKS) else unmarked or "utf-8"
+
+
 def read_bytes(file: File, size: int = -1) -> bytes:
     """Return the first ``size`` bytes of a file, by default all, after decompression.
 
@@ -90,7 +97,7 @@ def lines(file: File, encoding: str | None = None, *, longest: int = -1) -> Iter
 
     Args:
         file: The file; it may be compressed, or a pipe.
-        encoding: For files without a byte order mark; ``None`` means UTF-8, or UTF-16 if the first bytes look so.
+        encoding: For files without a byte order mark; ``None`` means UTF-8.
         longest: A line with more characters comes in pieces of this size; -1 means no limit.
 
     Raises:
@@ -120,7 +127,9 @@ def _checked(text: str, file: File, line: int, encoding: str) -> str:
         before, _, after = text.partition("\0")
         kind = FileError if after.strip("\0") else CutOffError  # a crash leaves zeros at the end of a file
         line += before.count("\n")
-        raise kind(f"{file}, line {line}: has a NUL character; is it a binary or damaged file?")
+        raise kind(
+            f"{file}, line {line}: has a NUL character; is it binary, damaged, or UTF-16 without a byte order mark?"
+        )
     if text.isascii():
         return text
     if undecoded := _UNDECODED.search(text):
@@ -153,11 +162,9 @@ def _text(file: File, encoding: str | None) -> Iterator[TextIO]:
         for magic, cause in _NOT_TEXT.items():
             if re.match(magic, start, re.DOTALL):
                 raise FileError(f"{file}: {cause}")
-        found = json.detect_encoding(start)
-        chosen = encoding if encoding and found == "utf-8" else found.removesuffix("-sig")
         try:
             # Bad bytes become marks, so that _checked() can name their line.
-            with io.TextIOWrapper(stream, chosen, errors="surrogateescape") as text:
+            with io.TextIOWrapper(stream, encoding_of(start, encoding), errors="surrogateescape") as text:
                 yield text
         except UnicodeError as error:
             kind = CutOffError if "truncated" in str(error) else EncodingError

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import glob
-import json
 import os
 import re
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 from lightning_dopt.files import FileError, read_bytes, suffix
+from lightning_dopt.files.text import encoding_of
 
 from .splits import names_of_splits, split_of
 
@@ -104,12 +104,14 @@ def candidates(files: Iterable[Path]) -> list[Path]:
 
 def _words_in(file: Path) -> list[str] | None:
     """Return ``None`` unless the file is text. A character of another encoding spoils only its own word."""
+    if suffix(file) not in _TEXTS:
+        return None
     try:
-        start = read_bytes(file, _SAMPLE) if suffix(file) in _TEXTS else b"\0"
+        start = read_bytes(file, _SAMPLE)
     except FileError:
         return None
-    text = start.decode(json.detect_encoding(start), errors="replace")
-    return None if "\0" in text else _WORD.findall(text)
+    # No reader follows a list in UTF-16 without a byte order mark, so its words must be found here.
+    return _WORD.findall(start.decode(encoding_of(start), errors="replace").replace("\0", ""))
 
 
 def _holds_out(folder: str) -> bool:

@@ -31,6 +31,11 @@ def test_the_same_text_however_it_is_saved(saved, tmp_path):
     assert read_yaml(file) == {"size": "Größe", "last": 1}
 
 
+def test_an_encoding_counts_only_without_a_byte_order_mark(tmp_path):
+    for saved in ("utf-16-be", "utf-8-sig", "utf-32"):
+        assert read_text(write(tmp_path / "a", TEXT.encode(saved)), "utf-16-be") == TEXT
+
+
 def test_a_pipe_is_read_once():
     source, sink = os.pipe()
     os.write(sink, SAVED["gzip"](TEXT))
@@ -56,8 +61,14 @@ def checkpoint(**options):
         (checkpoint(), FileError, ": is a checkpoint"),
         (checkpoint(_use_new_zipfile_serialization=False), FileError, ": is a checkpoint"),
         (b"PK\x03\x04" + bytes(40), FileError, ": is a workbook or an archive"),
+        (bytes(range(20)), FileError, ", line 1: has a NUL character"),
+        (
+            TEXT.encode("utf-16-le"),
+            FileError,
+            ", line 1: has a NUL character; is it binary, damaged, or UTF-16 without",
+        ),
     ],
-    ids=range(8),
+    ids=range(10),
 )
 def test_an_error_names_file_place_and_cause(content, kind, said, tmp_path):
     file = write(tmp_path / "a", content)

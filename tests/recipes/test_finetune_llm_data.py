@@ -48,7 +48,7 @@ FILES = {
     "windows.jsonl": ("\n" + PLAIN + "{}\n\n").replace("\n", "\r\n").encode("utf-8-sig"),
     "no_last_newline.jsonl": PLAIN.strip(),
     "utf16.jsonl": PLAIN.encode("utf-16"),
-    "utf16_without_mark.jsonl": PLAIN.encode("utf-16-be"),
+    "utf16_big_endian.jsonl": f"\ufeff{PLAIN}".encode("utf-16-be"),
     "a.jsonl.GZ": gzip.compress(PLAIN.encode()),
     "a.jsonl.bz2": bz2.compress(PLAIN.encode(), 1),
     "a.csv.xz": lzma.compress(CSV.encode()),

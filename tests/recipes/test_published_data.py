@@ -64,7 +64,10 @@ def classes(path: str, **options) -> list[str]:
 
 
 @pytest.mark.parametrize("delimiter", "\t|")
-@pytest.mark.parametrize("cells", [['" opens', "plain", 'closes "'], ['"Whole"', '"No," he said', '5" disk']])
+@pytest.mark.parametrize(
+    "cells", [['" opens', "plain"], ['" opens', '5" disk'], ['"Whole"', '"No," he said', '5" disk']]
+)
+@pytest.mark.filterwarnings("error:.*a quote")
 def test_quotes_are_text_in_a_table_without_quoting(cells, delimiter) -> None:
     lines = "".join(f"{cell}{delimiter}a\n" for cell in cells)
     expected = [(cell, "a") for cell in cells]
@@ -77,6 +80,12 @@ def test_a_table_with_tabs_and_quoting_keeps_it(text) -> None:
     with open("a.tsv", "w", newline="") as file:
         csv.writer(file, "excel-tab").writerows([["label", "text"], ["a", text], ["b", "plain"]])
     assert rows("a.tsv") == [(text, "a"), ("plain", "b")]
+
+
+@pytest.mark.parametrize("between", ["", "\n", "plain\ta\n"])
+def test_a_table_with_tabs_that_can_be_read_with_and_without_quoting_is_refused(between) -> None:
+    with pytest.raises(ValueError, match=r"line 2: a quote is closed only in a later line.*JSONL"):
+        rows(write("a.tsv", f'text\tlabel\n" opens\ta\n{between}closes "\tb\n'))
 
 
 def test_quotes_that_join_rows_of_a_csv_file_are_refused() -> None:

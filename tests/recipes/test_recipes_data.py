@@ -36,7 +36,7 @@ def shared(name):
 def folder(tmp_path):
     (tmp_path / "deep").mkdir()
     (tmp_path / "b.txt").write_bytes(bytes(range(100, 120)))
-    (tmp_path / "deep" / "a.txt").write_bytes(bytes(range(200, 220)))  # no text, so it is read as it is
+    (tmp_path / "deep" / "a.txt").write_bytes(bytes(range(20)))
     (tmp_path / "c.md").write_bytes(b"not a text file" * 9)
     return tmp_path
 
@@ -63,17 +63,17 @@ def test_mixed_windows_are_the_same_windows_in_a_fixed_order():
 def test_the_tail_of_every_file_is_held_out(folder):
     data = TextFolder(str(folder), "*.txt", context=2, batch_size=50, val_fraction=0.25)
     data.setup("fit")
-    assert data._train.text.tolist() == [*range(100, 115), *range(200, 215)]
-    assert data._val.text.tolist() == [*range(115, 120), *range(215, 220)]
+    assert data._train.text.tolist() == [*range(100, 115), *range(15)]
+    assert data._val.text.tolist() == [*range(115, 120), *range(15, 20)]
     (batch,) = data.val_dataloader()
-    assert sorted(batch.tolist()) == [[115, 116, 117], [117, 118, 119], [119, 215, 216], [216, 217, 218]]
+    assert sorted(batch.tolist()) == [[16, 17, 18], [115, 116, 117], [117, 118, 119], [119, 15, 16]]
 
 
 def test_max_bytes_reads_the_first_files_only(folder):
     data = TextFolder(str(folder), "*.txt", context=1, val_fraction=0.5, max_bytes=24)
     data.setup("fit")
-    assert data._train.text.tolist() == [*range(100, 110), 200, 201]
-    assert data._val.text.tolist() == [*range(110, 120), 202, 203]
+    assert data._train.text.tolist() == [*range(100, 110), 0, 1]
+    assert data._val.text.tolist() == [*range(110, 120), 2, 3]
 
 
 def test_the_standard_library_is_the_default_without_its_tests():

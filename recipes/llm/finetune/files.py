@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from lightning_dopt.files import COMPRESSED, FileError, is_hidden, read_bytes, read_text, suffix, walk
+from lightning_dopt.files import COMPRESSED, FileError, is_hidden, read_text, suffix, walk
 from lightning_dopt_command.system.files import in_order
 
 from ..._common.errors import InputError
@@ -131,10 +131,9 @@ def _is_text(file: Path) -> bool:
     if suffix(file) in _NOT_PLAIN:
         return False
     try:
-        start = read_bytes(file, 4096)
+        return not _CONTROLS.search(read_text(file, "latin-1", 4096))  # in which every byte is a character
     except FileError:
         return False
-    return not _CONTROLS.search(start.decode(json.detect_encoding(start), errors="replace"))
 
 
 def _without_bookkeeping(files: list[Path]) -> list[Path]:
