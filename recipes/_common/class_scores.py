@@ -9,8 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn import functional
-from torchmetrics import MeanMetric, Metric
-from torchmetrics.utilities import dim_zero_cat
+from torchmetrics import CatMetric, MeanMetric, Metric
 
 from lightning_dopt.files.terminal import printable
 
@@ -47,35 +46,19 @@ class MeanF1(Metric):
         return scores.sum() / (self.mentions > 0).sum().clamp(min=1)
 
 
-class _Pairs(Metric):
-    """The label and the prediction of each example."""
-
-    pairs: list[Tensor]
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.add_state("pairs", [], dist_reduce_fx="cat")
-
-    def update(self, predictions: Tensor, labels: Tensor) -> None:
-        self.pairs.append(torch.stack([labels, predictions], 1))
-
-    def compute(self) -> Tensor:
-        return dim_zero_cat(self.pairs)
-
-
 class ClassScores:
     """Collects the logits and labels of a test."""
 
     def __init__(self, names: Sequence[str], device: torch.device) -> None:
         self._names = names
-        self._pairs = _Pairs().to(device)
+        self._pairs = CatMetric().to(device)
         self._loss = MeanMetric().to(device)
 
     def update(self, logits: Tensor, labels: Tensor) -> None:
         """Add a batch."""
         losses = functional.cross_entropy(logits, labels, ignore_index=_IGNORED, reduction="none")
         self._loss.update(losses, (labels != _IGNORED).float())
-        self._pairs.update(logits.argmax(-1), labels)
+        self._pairs.update(torch.stack([labels, logits.argmax(-1)], 1))  # float32 counts 16 million classes exactly
 
     def report(self) -> dict[str, Any]:
         """Return the scores over all ranks as JSON values. Collective.
@@ -83,7 +66,7 @@ class ClassScores:
         As in scikit-learn, a class that is neither a label nor a prediction is left out, and the confusion matrix has a
         row for each true class. ``mistakes`` has a true class, a prediction and their count, the most frequent first.
         """
-        rows = self._pairs.compute().view(-1, 2).tolist()
+        rows = self._pairs.compute().long().view(-1, 2).tolist()
         pairs = Counter((true, predicted) for true, predicted in rows if true != _IGNORED)
         examples, predictions = (Counter(pair[side] for pair in pairs.elements()) for side in (0, 1))
         present = sorted(examples.keys() | predictions.keys())

@@ -26,7 +26,6 @@ T = TypeVar("T")
 Reader = Callable[[Path], Iterable[tuple[str, Any]]]
 
 _COLUMNS = ("weight", "place", "label", "text", "examples", "id")
-_LOW_MEAN = 0.2
 
 
 class Item(NamedTuple):
@@ -94,12 +93,6 @@ class DataWeights:
         self.mean = total / examples
         # A class that vanished would change the model's head.
         self._always = {key for _, key in best.values() if self.weights[key]}
-        if self.mean < _LOW_MEAN:
-            warnings.warn(
-                f"--data.weights={file}: the mean weight is only {self.mean:.2f}, but this machine still counts as much as any "
-                "other; if all its data is bad, train without it",
-                stacklevel=1,
-            )
 
     def _rows(self) -> Iterator[tuple[int, dict[str, str]]]:
         def is_header(names: list[str]) -> bool:

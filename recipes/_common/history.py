@@ -24,6 +24,7 @@ from lightning_dopt.strategies.link import has_other_machines
 
 from .data_sharing import has_unseen_replicas
 from .errors import InputError
+from .resuming import another_run, compare
 from .wording import listed
 
 METRIC = "may_have_seen_held_out"
@@ -123,6 +124,14 @@ class DividedData(LightningDataModule):
         if names and not (has_others or self.allow_missing_shards):
             advice = "add them, or pass --data.allow_missing_shards true"
             raise InputError(f"{len(names):,} shard(s) are missing: {listed(names, 3)}; {advice}")
+
+    def _require_same_sets(self, before: set[str], kind: str) -> None:
+        """Refuse to resume on other training sets. If the user allows changes, ranks with their own may have come or gone."""
+        present = self.training_sets()
+        if not (before < present or present < before):
+            raise another_run(self.trainer, f"other training {kind}")
+        name = "the number of training sets"
+        compare(self.trainer, {name: len(before)}, {name: len(present)}, may_change=[name])
 
     @property
     def _history(self) -> History:

@@ -10,7 +10,7 @@ import torch
 from lightning_dopt.files import first_line
 
 from .._common.errors import InputError
-from .finetune.pretrained import special_ids
+from .finetune.pretrained import config_of, special_ids
 
 _INNER = ("intermediate_size", "n_inner", "ffn_dim", "ffn_hidden_size", "d_ff", "dff", "word_embed_proj_dim")
 """Sizes that grow with the width; the first also as the end of a name."""
@@ -31,7 +31,7 @@ def create(name: str, layers: int | None, width: int | None, changes: Mapping[st
     """
     import transformers
 
-    config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+    config = config_of(name)
     if type(config.get_text_config()) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
         config = config.get_text_config()  # texts would never train the parts for images
     vars(config).pop("quantization_config", None)
@@ -64,9 +64,7 @@ def create(name: str, layers: int | None, width: int | None, changes: Mapping[st
 
 def entries_for(name: str, tokenizer: Any) -> dict[str, Any]:
     """Return new values for the entries of a model's configuration that contradict a tokenizer."""
-    import transformers
-
-    config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False).get_text_config()
+    config = config_of(name).get_text_config()
     entries = {}
     for key in ("bos_token_id", "eos_token_id", "pad_token_id"):
         stated, actual = getattr(config, key, None), getattr(tokenizer, key)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -48,11 +48,8 @@ class _InputColumns(Columns):
         return bool(self.fit(names))
 
     @override
-    def lacking(self, names: Iterable[str]) -> str:
-        if self.names is not None:
-            return super().lacking(names)
-        found = ", ".join(repr(name[:30]) for name in list(names)[:8])
-        return f"the columns are {found}; expected {self.usual}; name yours with --data.columns '[NAME]'"
+    def advice(self, names: Sequence[str]) -> str:
+        return f"expected {self.usual}; name yours with --data.columns '[NAME]'"
 
     @override
     def record(self, row: Any) -> Any:

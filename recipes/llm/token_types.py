@@ -36,7 +36,7 @@ def read_tokens(file: Path, dtype: str | None, least: int) -> np.ndarray:
     start = content[:_SAMPLE].tobytes()
     if start.startswith(b"PK\x03\x04"):
         raise RefusalError("is an archive, as of torch.save or numpy.savez; write the tokens with numpy.save")
-    tokens = _npy(content, start) if start.startswith(b"\x93NUMPY") else _llm_c(content)
+    tokens = _npy(file, content) if start.startswith(b"\x93NUMPY") else _llm_c(content)
     if tokens is not None and dtype not in (None, tokens.dtype.name):
         raise RefusalError(f"the file says that it holds {tokens.dtype.name}, not dtype={dtype!r}")
     named = tokens is not None or dtype is not None
@@ -54,21 +54,15 @@ def read_tokens(file: Path, dtype: str | None, least: int) -> np.ndarray:
     return tokens if tokens.dtype.isnative else tokens.astype(tokens.dtype.newbyteorder("="))
 
 
-def _npy(content: np.ndarray, start: bytes) -> np.ndarray:
-    """Return the array after its header; rows follow each other."""
-    stream, npy = io.BytesIO(start), np.lib.format
+def _npy(file: Path, content: np.ndarray) -> np.ndarray:
+    """Return the array with its rows after each other."""
     try:
-        header = npy.read_array_header_1_0 if npy.read_magic(stream) == (1, 0) else npy.read_array_header_2_0
-        shape, fortran, dtype = header(stream)
-    except ValueError as error:
-        raise RefusalError(f"cannot be read: {first_line(error)}") from error
-    if dtype.kind not in "iu":
-        raise RefusalError(f"holds {dtype}, but tokens are integers")
-    count = int(np.prod(shape, dtype=object))
-    data = content[stream.tell() :][: count * dtype.itemsize]
-    if len(data) < count * dtype.itemsize:
-        raise RefusalError(f"is cut off: its header says {count} tokens, it has {len(data) // dtype.itemsize}")
-    return data.view(dtype).reshape(shape, order="F" if fortran else "C").reshape(-1)
+        tokens: np.ndarray = np.load(file, "c") if isinstance(content, np.memmap) else np.load(io.BytesIO(content.data))
+    except (ValueError, OverflowError, MemoryError) as error:
+        raise RefusalError(f"cannot be read, and may be cut off: {first_line(error)}") from error
+    if tokens.dtype.kind not in "iu":
+        raise RefusalError(f"holds {tokens.dtype}, but tokens are integers")
+    return tokens.reshape(-1)
 
 
 def _llm_c(content: np.ndarray) -> np.ndarray | None:

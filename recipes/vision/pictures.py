@@ -25,6 +25,7 @@ from lightning_dopt.tools import check_float, check_int
 
 from .._common import resuming
 from .._common.account import Account, refuse_doubts
+from .._common.classes import RankClasses, agree, shares_differ
 from .._common.classifier import build_network, has_all, stored_classes
 from .._common.continuing import continuing, loader_class, skipping_trained
 from .._common.data_sets import hub
@@ -45,7 +46,6 @@ from .._common.loading import default_workers, start_method
 from .._common.splits import NO_TEST_SPLIT, split_of
 from .._common.wording import listed
 from . import folders, holdout, network, reading, shard_index, shards, sources
-from .classes import RankClasses, agree, shares_differ
 from .folders import Folder
 from .images import PackedImages, Picture, counts_of, has_label, select
 from .loading import LabeledImages, SeekingLoader
@@ -235,7 +235,11 @@ class PictureFolder(DividedData):
         self._found = set(chain.from_iterable(gather(self.trainer, sorted(folder.labels()))))
         if self._typed_classes is not None:
             self._given = spelled(self._typed_classes, self._found)
-        own = RankClasses.of(self.splits, self._given, by_folders=folder.classes_from is None)
+        train, val, test = (list(counts_of(self.splits[name])) for name in ("train", "val", "test"))
+        own = RankClasses(train, val, test, self._given, has_cells=folder.classes_from is not None)
+        if not own.has_cells and len(own.labels) == 1:
+            paths = (picture.name.split("/") for picture in chain.from_iterable(self.splits.values()))
+            own = own._replace(inner=sorted({path[1] for path in paths if len(path) > 2}))
         ranks, orders = zip(*gather(self.trainer, (tuple(own), folder.declared)), strict=True)
         declared = as_declared(self._found, common_order(orders), self.ignore_labels)
         self.classes, notes = agree([RankClasses(*rank) for rank in ranks], stage == "fit", declared)
@@ -484,7 +488,7 @@ class PictureFolder(DividedData):
         return set(self._data_sets("train"))
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Refuse to continue a run with other images. If the package or the set of machines has changed, the epoch begins again."""
+        """Refuse to continue a run with other images. After an update or an allowed change, the epoch begins again."""
         trainer = self.trainer
         assert trainer is not None
         if trainer.state.fn != "fit":
@@ -493,12 +497,11 @@ class PictureFolder(DividedData):
         if has_unseen_replicas(trainer):  # each machine chooses its own
             del now["--data.batch_size"]
         resuming.compare(trainer, state_dict.get("options", now), now, may_change=now)
-        before, present = set(state_dict.get("sites", ())), self.training_sets()
-        if not can_compare(trainer) or before == present:
+        before = set(state_dict.get("sites", ()))
+        if not can_compare(trainer) or before == self.training_sets():
             return
-        # A machine with its own images may have been added or removed.
-        if not (state_dict.get("other_rules") or before < present or present < before):
-            raise resuming.another_run(trainer, "other training images")
+        if not state_dict.get("other_rules"):
+            self._require_same_sets(before, "images")
         holds_out_the_same = state_dict.get("held_out") == self._held_out()
         self._history.change_rows(f"{trainer.ckpt_path} was trained on different images", holds_out_the_same)
 

@@ -57,8 +57,7 @@ the whole run, by the example's hash. The data is resampled when it is read, so 
 
 * Separate files for validation and testing are not weighted. Texts are held out after weighting, so use ``--data.val_path`` to
   compare runs with and without weights.
-* Weights act within a machine. A machine with only bad data still counts as much as any other, so train without it. It warns if
-  its mean weight is below 0.2.
+* Weights act within a machine. A machine with only bad data still counts as much as any other, so train without it.
 * Differential privacy refuses weights, since they repeat examples.
 
 Several machines

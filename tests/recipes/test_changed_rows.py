@@ -89,6 +89,34 @@ def test_the_epoch_begins_again_and_the_best_scores_are_cleared(strategy: str) -
     on_ranks(job, timeout=100)
 
 
+@pytest.mark.parametrize("kind", ["images", "chats"])
+def test_a_run_that_has_lost_a_rank_with_its_own_data_resumes_only_if_changes_are_allowed(kind, monkeypatch) -> None:
+    save_images("photos", 8, 4)
+    save_chats(Path("chats.jsonl"), range(20))
+    name = save_model(Path("base"))
+
+    def fit(steps: int, ckpt_path: str | None = None) -> list[tuple[int, int]]:
+        batches = Batches()
+        options = {"callbacks": [batches, midway("run", 2)], "max_steps": steps}
+        if kind == "chats":
+            finetune(name, "chats.jsonl", data={"batch_size": 2}, ckpt_path=ckpt_path, **options)
+        else:
+            trainer("auto", 1, **options).fit(tiny(), PictureFolder("photos", batch_size=2), ckpt_path=ckpt_path)
+        return batches.seen
+
+    fit(2)
+    saved = torch.load("run/step=2.ckpt")
+    if kind == "chats":
+        saved["TextData"]["fingerprints"][1] = "of another rank"
+    else:
+        saved["PictureFolder"]["sites"].append("of another rank")
+    torch.save(saved, "two.ckpt")
+    with pytest.raises(ValueError, match=r"the number of training sets 2, not 1.*allow_changes"):
+        fit(3, "two.ckpt")
+    monkeypatch.setenv("DOPT_ALLOW_CHANGES", "1")
+    assert fit(3, "two.ckpt") == [(0, 0)]
+
+
 def test_a_run_on_the_example_chats_continues_after_an_update_has_changed_them(monkeypatch) -> None:
     monkeypatch.setattr(texts, "EXAMPLE", Path("example.jsonl"))
     name = save_model(Path("base"))

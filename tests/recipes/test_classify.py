@@ -10,7 +10,6 @@ import pytest
 import torch
 from lightning_dopt.recipes.last_checkpoint import LastCheckpoint
 from lightning_dopt.recipes.llm.classify import LabeledTexts, TextClassifier
-from lightning_dopt.recipes.llm.classify.classes import agree
 from lightning_dopt.recipes.llm.classify.records import Labeled, LabeledColumns
 from lightning_dopt.recipes.llm.finetune import rows
 
@@ -103,11 +102,22 @@ def test_an_error_names_file_place_and_cause(content: str, said: str) -> None:
         read("a.jsonl", content)
 
 
+@pytest.mark.slow
 def test_classes_that_cannot_be_meant_are_refused() -> None:
-    assert agree({"10", "9", "-1"}, {"9"}, None) == ["-1", "9", "10"]
+    model = TextClassifier.without_weights(save_bert())
+
+    def agree(trained: set[str], validated: set[str], given: list[str] | None) -> list[str]:
+        for file, labels in (("train.jsonl", trained), ("val.jsonl", validated or trained)):
+            table = [{"text": f"{k} {label} {file}", "label": label} for label in labels for k in range(2)]
+            Path(file).write_text("\n".join(map(json.dumps, table)))
+        data = LabeledTexts("train.jsonl", val_path="val.jsonl", classes=given)
+        data.preview(model)
+        return data.classes
+
+    assert agree({"10", "9", "-1", "-2"}, {"9"}, None) == ["-2", "-1", "9", "10"]
     assert agree({"b"}, set(), ["b", "a"]) == ["b", "a"]
     cases = {
-        "spelled 'A' and 'a'": ({"a", "b"}, {"A"}, None),
+        "the class 'A': training spells it 'a'": ({"a", "b"}, {"A"}, None),
         "spelled 'a' and 'a.'": ({"a", "a.", "b"}, set(), None),
         "spelled 'a' and '\uff41'": ({"a", "\uff41", "b"}, set(), None),
         "only validation has the class 'c'": ({"a", "b"}, {"c"}, None),
@@ -123,8 +133,11 @@ def test_classes_that_cannot_be_meant_are_refused() -> None:
 def test_the_preview_counts_classes_and_keeps_a_rare_one_for_training() -> None:
     table = [*save_rows("a.jsonl", ["cat", "dog"]), {"text": "moo " * 20, "label": "cow"}, {"text": "1", "label": ""}]
     Path("a.jsonl").write_text("\n".join(map(json.dumps, table)))
-    with pytest.warns(UserWarning, match=r"1 class\(es\) have only one example: 'cow';"):
-        report = LabeledTexts("a.jsonl", val_fraction=0.9).preview(TextClassifier.without_weights(save_bert()))
+    model = TextClassifier.without_weights(save_bert())
+    with pytest.raises(ValueError, match=r"'cow' have only one example.*--data\.ignore_labels.*--data\.classes"):
+        LabeledTexts("a.jsonl").preview(model)
+    assert "\ncow " not in LabeledTexts("a.jsonl", ignore_labels=["cow"]).preview(model)
+    report = LabeledTexts("a.jsonl", val_fraction=0.9, classes=["cat", "cow", "dog"]).preview(model)
     assert re.search(r"\ncow +1 +0\n", report)
     assert "1 row(s) are cut after 16 tokens" in report
     assert "1 row(s) without a label are left out; the first is at a.jsonl, line 34" in report

@@ -537,14 +537,10 @@ def test_the_account_is_printed_and_an_unused_context_is_named() -> None:
     lines = TextData("a.csv", val_fraction=0.0).preview(MODEL).splitlines()
     assert lines[1] == "splits: 'set'; inputs: 'instruction', 'context', 'response'; unused columns: 'id'"
     assert "q2" in lines[2]
-    with pytest.warns(UserWarning, match="'context' is not trained on"):
-        TextData("a.csv", columns=["instruction", "response"]).preview(MODEL)
+    assert "unused columns: 'id', 'context'" in TextData("a.csv", columns=["instruction", "response"]).preview(MODEL)
 
 
 def test_an_unused_input_is_trained_on_once_the_columns_name_it() -> None:
     write("a.csv", [{"title": f"h{k + 50}", "text": f"t{k}", "label": label} for k, label in enumerate(LABELS)])
-    with pytest.warns(UserWarning, match=r"'title' is not trained on \(--data\.columns\)"):
-        assert texts("a.csv")["train"] == list(enumerate(LABELS))
-    with warnings.catch_warnings():
-        warnings.filterwarnings("error", ".*not trained on")
-        assert texts("a.csv", columns=["title", "text", "label"])["train"] == list(enumerate(LABELS, 50))
+    assert texts("a.csv")["train"] == list(enumerate(LABELS))
+    assert texts("a.csv", columns=["title", "text", "label"])["train"] == list(enumerate(LABELS, 50))

@@ -100,6 +100,15 @@ def test_odd_answers_are_named_if_most_are_so(answer: str, said: str, tmp_path: 
     assert said not in warnings_about([odd, plain, plain], tmp_path)[0]
 
 
+def test_two_columns_with_different_answers_are_refused(tmp_path: Path) -> None:
+    row = {"question": "Why?", "response": "So.", "answer": "So."}
+    assert warnings_about([row], tmp_path) == ("", 1)
+    with pytest.raises(ValueError, match=r"1 row\(s\) have different answers in 'response' and 'answer'") as refusal:
+        warnings_about([row, row | {"answer": "No."}], tmp_path)
+    data = TextData(str(tmp_path / "rows.jsonl"), val_fraction=0.0, **advised(refusal.value))
+    assert "No." in data.preview(Tokenization("tiny", tokenizer()))
+
+
 def test_a_prompt_that_the_answer_asks_in_other_words_is_named(tmp_path: Path) -> None:
     row = {"prompt": "**Why?**", "completion": [ASKED, ANSWER]}
     assert "1 row(s) have a question after their prompt" in warnings_about([row], tmp_path)[0]

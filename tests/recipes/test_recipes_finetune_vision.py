@@ -21,9 +21,9 @@ from torch.nn import functional
 import lightning_dopt as dopt
 from lightning_dopt.export import KEY, export_checkpoint
 from lightning_dopt_command import main
+from recipes._common.classes import shares_differ
 from recipes._common.errors import InputError
 from recipes.vision import reading
-from recipes.vision.classes import shares_differ
 from recipes.vision.finetune import Finetune
 from recipes.vision.pictures import PictureFolder
 from tests.support.image_folders import save, tiny

@@ -54,17 +54,16 @@ def class_names(file: Path) -> dict[str, list[str]]:
 def table_rows(file: Path) -> Iterator[dict[str, Any]]:
     """Yield the rows of a parquet or Arrow file. A ``ClassLabel`` has its name, and nothing is decoded."""
     names = {column: dict(enumerate(own)) for column, own in class_names(file).items()}
-    for _, rows in batches_of_rows(file):
-        for row in rows:
-            yield row | {column: known.get(row[column]) for column, known in names.items()}  # -1 means no class
+    for row in stored_rows(file):
+        yield row | {column: known.get(row[column]) for column, known in names.items()}  # -1 means no class
 
 
-def batches_of_rows(file: Path, size: int = _BATCH) -> Iterator[tuple[dict[bytes, bytes], list[dict[str, Any]]]]:
-    """Yield the rows of a parquet or Arrow file as they are stored, each batch after the metadata of the schema."""
+def stored_rows(file: Path, size: int = _BATCH) -> Iterator[dict[str, Any]]:
+    """Yield the rows of a parquet or Arrow file as they are stored. So many are converted at once."""
     with blaming(file), file.open("rb") as stream:
         for batch in _batches(file, stream, size)[1]:
             for start in range(0, len(batch), size):
-                yield batch.schema.metadata or {}, batch.slice(start, size).to_pylist()
+                yield from batch.slice(start, size).to_pylist()
 
 
 def _batches(file: Path, stream: BinaryIO, size: int = _BATCH) -> tuple[Any, Iterator[Any]]:

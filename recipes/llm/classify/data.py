@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,24 +17,25 @@ from lightning_dopt.data import PartitionSampler
 from lightning_dopt.files import read_text
 from lightning_dopt.lightning import rank_zero_info
 
-from ..._common.account import refuse_doubts
+from ..._common.classes import RankClasses, agree
 from ..._common.classifier import build_network, has_all, stored_classes
 from ..._common.data_sets import layouts
 from ..._common.data_sharing import PAD, can_compare, gather
 from ..._common.errors import InputError
 from ..._common.given_classes import spelled
-from ..._common.labels import as_declared, common_order, doubts, label_name, notes_about_absent
-from ..._common.wording import listed, warn
+from ..._common.labels import as_classes, as_declared, common_order, label_name
+from ..._common.wording import listed, option, warn
 from ..finetune import files, preview, rows
 from ..finetune.data import TextData
 from ..finetune.dataset import Split
 from ..finetune.examples import Maker
 from ..finetune.pretrained import Tokenization
 from ..finetune.stored import IGNORED, Example, Examples
-from .classes import EMPTY, agree
 from .folders import by_folders
-from .records import Labeled, LabeledColumns
+from .records import Labeled, LabeledColumns, declared_in
 
+_EMPTY = ("NaN", "nan", "NAN", "<NA>", "#N/A", "\\N")
+"""What numpy, pandas, spreadsheets and databases write into an empty cell."""
 _LONGEST_TOKEN = 100
 """Characters for each token of the context beyond which a text is not even tokenized."""
 
@@ -54,7 +55,7 @@ class LabeledTexts(TextData):
             labels of all ranks.
         context: The largest number of tokens in an example; ``None`` means 1024, or the model's limit if that is lower.
         batch_size: Examples in a batch of each rank.
-        encoding: Encoding of files without a byte order mark; ``None`` means UTF-8 or UTF-16.
+        encoding: Encoding of files without a byte order mark; ``None`` means UTF-8.
         seed: Seed of the order of the examples.
         cache: The folder that keeps tokenized files, as with ``TextData``.
         config: The configuration of a data set of the hub.
@@ -184,7 +185,7 @@ class LabeledTexts(TextData):
 
     def _no_labels(self) -> list[str]:
         """Return the labels that stand for an empty cell."""
-        return [label for label in (*EMPTY, *self.ignore_labels) if label not in (self._given or ())]
+        return [label for label in (*_EMPTY, *self.ignore_labels) if label not in (self._given or ())]
 
     def setup(self, stage: str) -> None:
         """Tokenize the files, and agree with the other ranks on the classes and on who reads what. Collective."""
@@ -202,50 +203,45 @@ class LabeledTexts(TextData):
             if self._given is None:
                 self.classes = self._as_declared() or self.classes
         else:
-            self._agree(trains=stage == "fit")
             stored = stored_classes(self, stage)
+            self._agree(stage == "fit", stored)
             if self._given is None and stored and has_all(stored, self.found):
                 self.classes = stored
             rank_zero_info(f"{len(self.classes)} classes: {listed(self.classes, 20)}")
         build_network(self.trainer, self, stage)
 
-    def _agree(self, trains: bool) -> None:
-        own = _counts(self.train)
-        ranks = gather(
-            self.trainer, (list(own), list(_counts(self.val)), self._given, len(self.train), not self._documents)
-        )
-        if any(rank[2] != self._given for rank in ranks):
-            raise InputError("--data.classes differs between the ranks")
-        trained, validated = ({label for rank in ranks for label in rank[k]} for k in range(2))
-        given = None if self._given is None else spelled(self._given, trained | validated)
-        self.found = {*trained, *validated, *(given or ())}
+    def _agree(self, trains: bool, stored: Collection[str]) -> None:
+        """Choose the classes of all ranks. Those that a resumed run has ``stored`` may have a single example. Collective."""
+        train, val = _counts(self.train), _counts(self.val)
+        counts: Counter[str] = Counter()
+        for own in dict(gather(self.trainer, (self.train.fingerprint, dict(train + val)))).values():
+            counts.update(own)
+        given = None if self._given is None else spelled(self._given, counts)
+        self.found = {*counts, *(given or ())}
         declared = self._as_declared()
-        self.classes = agree(trained if trains else trained | validated, validated, given, declared)
-        if given is None and trains and not declared:
-            examples = sum(rank[3] for rank in ranks)
-            are_cells = any(rank[4] for rank in ranks)
-            if are_cells and self.columns.names is None and len(trained) > max(20, examples / 2):
-                advice = "name the columns with --data.columns '[TEXT,LABEL]'"
-                raise InputError(f"{len(trained):,} classes in {examples:,} examples may be no labels; {advice}")
-            refuse_doubts(doubts(self.classes, are_cells))
-        for note in notes_about_absent(declared, trained) if given is None else ():
-            warn(f"{self.path}: {note}")
-        if single := [repr(name) for name, count in (own + _counts(self.val)).items() if count == 1]:
-            warn(
-                f"{self.path}: {len(single)} class(es) have only one example: {listed(single)}; is it a typo, or a row of totals?"
+        shared = gather(self.trainer, (list(train), list(val), [], given, not self._documents))
+        ranks = [RankClasses(*rank) for rank in shared]
+        are_free = trains and given is None and not declared and any(rank.has_cells for rank in ranks)
+        if are_free and self.columns.names is None and len(counts) > max(20, counts.total() / 2):
+            advice = "name the columns with --data.columns '[TEXT,LABEL]'"
+            raise InputError(f"{len(counts):,} classes in {counts.total():,} examples may be no labels; {advice}")
+        self.classes, notes = agree(ranks, trains, declared)
+        if given is None and len(counts) < 2:
+            raise InputError(
+                f"found only one class, {min(counts)!r}: add examples of others, or list all in --data.classes"
             )
+        if are_free and (single := [name for name in self.classes if counts[name] == 1 and name not in stored]):
+            advice = f"to skip them, pass {option('ignore_labels', single)}; if they are classes, {as_classes(counts)}"
+            raise InputError(f"the label(s) {listed(map(repr, single))} have only one example, as typos do; {advice}")
+        for note in notes:
+            warn(f"{self.path}: {note}")
 
     def _as_declared(self) -> list[str]:
         """Return the classes as the files number them. Their tokens may come from the cache, so each is opened for that."""
-        orders = []
-        for file in self._files:
-            if files.format_of(file) in ("parquet", "arrow"):
-                columns = LabeledColumns(self.columns.names)
-                columns.partitions = self.columns.partitions
-                next(rows.records(file, columns, self.encoding), None)
-                orders.append(columns.declared())
-        declared = common_order(gather(self.trainer, common_order(orders)))
-        return as_declared(self.found, declared, self._no_labels())
+        own = common_order(
+            names for file in self._files for column, names in declared_in(file).items() if column in self.columns.used
+        )
+        return as_declared(self.found, common_order(gather(self.trainer, own)), self._no_labels())
 
     def shared_facts(self) -> dict[str, Any]:
         """Return what all sites must agree on, by the option that sets it."""
@@ -274,7 +270,7 @@ class LabeledTexts(TextData):
     def preview(self, model: Tokenization, examples: int = 3, sheet: str | None = None) -> str:
         """Read the files, and return the report of ``dopt data``."""
         self.train, self.val = train, val = self._read(model)
-        self._agree(trains=True)
+        self._agree(trains=True, stored=())
         lines = [*self._sources(20), self._counts()]
         lines += [f"tokens in an example: {preview.spread(train.examples.lengths[train.indices])}", *self._notes(), ""]
         width, counts = max(map(len, ["class", *self.classes])), (_counts(train), _counts(val))

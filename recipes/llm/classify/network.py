@@ -31,8 +31,8 @@ def tokenization(name: str) -> Tokenization:
     import transformers
 
     pretrained.check_folder(name)
+    config = pretrained.config_of(name)
     with pretrained.loading(name):
-        config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
         tokenizer = transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False)
     if type(config) not in transformers.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
         raise InputError(f"--model.name={name}: transformers has no text classifier for {type(config).__name__}")
@@ -57,10 +57,7 @@ def tokenization(name: str) -> Tokenization:
 
 def trained_classes(name: str) -> list[str]:
     """Return the classes of a trained classifier; none for any other model."""
-    import transformers
-
-    with pretrained.loading(name):
-        config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+    config = pretrained.config_of(name)
     if not any(kind.endswith("ForSequenceClassification") for kind in config.architectures or ()):
         return []
     return _classes(config)
@@ -84,7 +81,7 @@ def load(
     import transformers
 
     with pretrained.loading(name), causal_lm.bars_on_terminals_only(), _quiet():
-        config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+        config = pretrained.config_of(name)
         known = _classes(config)
         config.id2label, config.label2id = dict(enumerate(classes)), {label: k for k, label in enumerate(classes)}
         config.problem_type = "single_label_classification"

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from pathlib import Path
 from typing import Any
 
 from lightning_dopt.errors import RefusalError
 
+from ..._common.data_sets.formats import class_names
 from ..._common.errors import InputError
 from ..._common.labels import as_number, label_name, single_label
+from ..finetune import preferences
 from ..finetune.messages import as_text, is_empty, normalized, spellings
 from ..finetune.records import Columns, ColumnsError
 
@@ -69,6 +70,11 @@ def _usual(names: tuple[str, ...]) -> tuple[str, ...]:
     return (*texts, label) if texts and label else ()
 
 
+def declared_in(file: Path) -> dict[str, list[str]]:
+    """Return the names of the numbered classes in each column of a file that ``datasets`` has written."""
+    return {normalized(column): names for column, names in class_names(file).items()}
+
+
 @dataclass(frozen=True)
 class Labeled:
     """One or two texts, and the name of their class; any may be empty."""
@@ -89,7 +95,6 @@ class LabeledColumns(Columns):
         names: A text and a label, or two texts and a label; ``None`` recognizes the usual names.
     """
 
-    inputs = (*_TEXTS, "title", "headline")
     reads_documents = False
 
     def __init__(self, names: Sequence[str] | None) -> None:
@@ -99,7 +104,6 @@ class LabeledColumns(Columns):
         self.names = None if names is None else [normalized(name) for name in names]
         self.labels = self.names[-1:] if self.names else LABELS
         self._classes: dict[str, list[str]] = {}
-        self._metadata: Any = None
 
     def fit(self, names: Iterable[str]) -> list[str]:
         """Return the columns of the texts and then that of the label, or none."""
@@ -115,34 +119,15 @@ class LabeledColumns(Columns):
         """See :class:`Columns`."""
         return bool(self.fit(names))
 
-    def lacking(self, names: Iterable[str]) -> str:
+    def advice(self, names: Sequence[str]) -> str:
         """See :class:`Columns`."""
-        if self.names is not None:
-            return super().lacking(names)
-        names = list(names)
-        if any("rejected" in normalized(name) for name in names) and any(
-            "chosen" in normalized(name) for name in names
-        ):
-            return (
-                "this recipe does not train on preferences: use TRL's RewardTrainer with lightning_dopt.attach_trainer"
-            )
-        return (
-            f"the columns are {', '.join(repr(name[:30]) for name in list(names)[:8])}; expected 'text' and 'label'; name "
-            "yours with --data.columns '[TEXT,LABEL]' or '[TEXT,TEXT_PAIR,LABEL]'"
-        )
+        if preferences.has_pairs(names):
+            return preferences.TRL.format("RewardTrainer")
+        return "expected 'text' and 'label'; name yours with --data.columns '[TEXT,LABEL]' or '[TEXT,TEXT_PAIR,LABEL]'"
 
-    def describe(self, metadata: Mapping[bytes, bytes]) -> None:
-        """Take the names of numbered classes from a file that ``datasets`` has written."""
-        if metadata == self._metadata:
-            return
-        self._metadata, self._classes = metadata, {}
-        with suppress(KeyError, TypeError, ValueError):
-            features = json.loads(metadata[b"huggingface"])["info"]["features"].items()
-            self._classes = {normalized(name): kind["names"] for name, kind in features if "names" in kind}
-
-    def declared(self) -> list[str]:
-        """Return the names of the numbered classes in the file that a record was last read from."""
-        return next((names for column, names in self._classes.items() if column in self.used), [])
+    def describe(self, file: Path) -> None:
+        """Take the names of numbered classes."""
+        self._classes = declared_in(file)
 
     def record(self, row: Any) -> Any:
         """Convert a row into :class:`Labeled`; ``None`` if it is empty.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -297,10 +298,7 @@ def _guarded(answer: Message) -> Message:
 
 def _common_length(one: Sequence[Any], other: Sequence[Any]) -> int:
     """Return the length of the common beginning."""
-    for k, (a, b) in enumerate(zip(one, other, strict=False)):
-        if a != b:
-            return k
-    return min(len(one), len(other))
+    return len(os.path.commonprefix([one, other]))  # noqa: RUF071 (these are no paths)
 
 
 def _widened(span: Span, marks: list[Span]) -> Span:

@@ -29,7 +29,7 @@ from ..._common.account import Account, partitions, refuse_doubts
 from ..._common.continuing import continuing
 from ..._common.data_sets import hub
 from ..._common.data_sets.choice import Wanted
-from ..._common.data_sharing import PAD, Shares, gather, on_every_rank
+from ..._common.data_sharing import PAD, Shares, can_compare, gather, on_every_rank
 from ..._common.data_weights import DataWeights, Reader
 from ..._common.errors import InputError
 from ..._common.history import DividedData
@@ -37,14 +37,14 @@ from ..._common.resuming import another_run, compare
 from ..._common.splits import NO_TEST_SPLIT, split_of, split_of_path
 from ..._common.survey import Marks
 from ..._common.wording import listed, warn
-from . import cache, files, parallel, preferences, preview, private_data, rows, sources
+from . import cache, files, parallel, preview, private_data, rows, sources
 from .copies import Copies
 from .dataset import Split, collate
 from .division import Division
 from .examples import CausalMaker, Maker
 from .packing import Packs
 from .pretrained import Tokenization
-from .records import USUAL_IN_FEW, Columns, ColumnsError, Record
+from .records import REFUSED, USUAL_IN_FEW, Columns, ColumnsError, Record
 from .stored import Examples
 
 EXAMPLE = Path(__file__).with_name("chats.jsonl")
@@ -71,7 +71,7 @@ class TextData(DividedData):
             For a table without a header, their positions from 0.
         context: The largest number of tokens in an example; ``None`` means 1024, or the model's limit if that is lower.
         batch_size: Examples in a batch of each rank.
-        encoding: Encoding of files without a byte order mark; ``None`` means UTF-8 or UTF-16.
+        encoding: Encoding of files without a byte order mark; ``None`` means UTF-8.
         seed: Seed of the order of the examples; a private run draws them from a secret.
         same_data: In a private run, which cannot compare examples: whether ranks with equally many examples in different places
             hold the same ones. Needed only if there are such ranks.
@@ -404,15 +404,12 @@ class TextData(DividedData):
         return read
 
     def _note_columns(self, examples: Examples, present: list[str]) -> None:
-        """Take the use of columns from the stored examples, since cached files were not read. Warn of unused inputs."""
+        """Take the use of columns from the stored examples, since cached files were not read."""
         used = examples.about["used"]
-        unused = {name: name.strip().lower() for name in present if name.partition(".")[0].strip().lower() not in used}
+        unused = [name for name in present if name.partition(".")[0].strip().lower() not in used]
         self._account.note("labels", (repr(name) for name in used if name in self.columns.labels))
         self._account.note("inputs", map(repr, used))
         self._account.note("unused columns", map(repr, unused))
-        meant = self.columns.inputs if self.columns.names is None else ["context"]
-        if doubted := [repr(name) for name in unused if unused[name] in meant]:
-            warn(f"{self.path}: {listed(doubted)} is not trained on (--data.columns)")
 
     def _note_overlap(self, train: Examples, val: Examples) -> None:
         examples = int(torch.isin(val.digests, train.digests).sum())
@@ -495,7 +492,7 @@ class TextData(DividedData):
         for note in notes:
             warn(note)  # on every rank, since each may have its own files
         for doubt, count in examples.about["doubts"].items():
-            if doubt.startswith(preferences.MAYBE_BAD):
+            if doubt.startswith(REFUSED):
                 raise InputError(f"{source}: {count:,} row(s) {doubt}")
             if doubt not in USUAL_IN_FEW or 2 * count > max(examples.about["used"].values(), default=0):
                 warn(f"{self.path}: {count:,} row(s) {doubt}")
@@ -631,12 +628,8 @@ class TextData(DividedData):
     def _loader(self, split: Dataset[Any], sampler: PartitionSampler) -> DataLoader:
         return DataLoader(split, self.batch_size, sampler=sampler, collate_fn=collate)
 
-    def prompts(self, count: int) -> list[list[int]]:
-        """Return beginnings of validation examples, or else of training examples: up to an answer, or a few tokens of a text."""
-        return [prompt for prompt, _ in self.prompts_with_answers(count)]
-
     def prompts_with_answers(self, count: int) -> list[tuple[list[int], list[int]]]:
-        """Return the :meth:`prompts`, each with the tokens that follow it up to the end of the answer."""
+        """Return beginnings of validation examples, or else of training examples, each with the answer or text that follows."""
         split = self.val if len(self.val) else self.train
         by_hash = split.examples.digests[split.indices].argsort()
         return [split.prompt_and_answer(index) for index in by_hash[:count].tolist()]
@@ -661,15 +654,18 @@ class TextData(DividedData):
         trainer = self.trainer
         if trainer is None or trainer.state.fn != "fit":
             return
-        before, now = ({"packing": False} | state["options"] for state in (state_dict, self.state_dict()))
-        compare(trainer, *({f"--data.{name}": options[name] for name in before} for options in (before, now)))
+        then, now = ({"packing": False} | state["options"] for state in (state_dict, self.state_dict()))
+        compare(trainer, *({f"--data.{name}": options[name] for name in then} for options in (then, now)))
         stored = state_dict["fingerprints"]
         changed = [replica for replica in stored if self._fingerprints.get(replica, stored[replica]) != stored[replica]]
-        if not changed:
+        before = set(stored.values())
+        if not changed and (not can_compare(trainer) or before == self.training_sets()):
             return
         # The user can restore changed files, but neither the rules of the reader nor the package's example chats.
         if not state_dict.get("other_rules") and self._paths != [str(EXAMPLE)]:
-            raise another_run(trainer, f"other training examples on rank {changed[0]}")
+            if changed:
+                raise another_run(trainer, f"other training examples on rank {changed[0]}")
+            self._require_same_sets(before, "examples")
         self._history.change_rows(f"{trainer.ckpt_path} was trained on different examples")
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, islice
+from itertools import accumulate, chain, islice
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -29,16 +29,12 @@ def with_progress(files: Sequence[Path], read: Callable[[Path], Iterable[Placed]
     sizes = [file.stat().st_size for file in files]
     total = None if packed else sum(sizes)
     with Bar(desc="tokenizing", total=total, miniters=_BATCH, unit="B", unit_scale=True) as bar:
-        for file, left in zip(files, sizes, strict=True):
+        for file, end in zip(files, accumulate(sizes), strict=True):
             for place, record in read(file):
-                step = record.size
-                if not packed:
-                    step = min(step, left)
-                left -= step
-                bar.update(step)
+                bar.update(record.size if packed else min(record.size, end - bar.n))
                 yield place, record
             if not packed:
-                bar.update(left)
+                bar.update(end - bar.n)
 
 
 def mapped(work: Callable[[list[Placed]], T], records: Iterable[Placed]) -> Iterator[T]:

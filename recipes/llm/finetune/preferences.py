@@ -11,7 +11,7 @@ from .messages import normalized
 _RATINGS = ("label", "kto_tag", "desirable", "is_desirable", "preferred", "accepted", "chosen", "is_chosen", "rating")
 _BAD = ("false", "no", "bad", "rejected", "undesirable", "thumbs_down")
 _GOOD = ("true", "yes", "good", "chosen", "accepted", "desirable", "thumbs_up")
-_TRL = "this recipe does not train on preferences: use TRL's {} with lightning_dopt.attach_trainer"
+TRL = "this recipe does not train on preferences: use TRL's {} with lightning_dopt.attach_trainer"
 
 
 def rating_column(cells: Mapping[str, Any]) -> str | None:
@@ -42,12 +42,12 @@ def advice_for_pairs(names: Iterable[str], prompt: str | None) -> str:
     """Say what to do with chosen and rejected answers in these columns."""
     chosen = next((name for name in map(normalized, names) if "chosen" in name and "score" not in name), "chosen")
     columns = option("columns", list(filter(None, (prompt, chosen))))
-    return f"{_TRL.format('DPOTrainer')}, or train on the chosen answers with {columns}"
+    return f"{TRL.format('DPOTrainer')}, or train on the chosen answers with {columns}"
 
 
 def left_out(column: str) -> str:
     """Describe the rows with a bad rating."""
-    return f"are left out, since {column!r} marks their answers as undesirable; {_TRL.format('KTOTrainer')}"
+    return f"are left out, since {column!r} marks their answers as undesirable; {TRL.format('KTOTrainer')}"
 
 
 def maybe_bad(column: str, chosen: Sequence[str]) -> str:
@@ -57,4 +57,4 @@ def maybe_bad(column: str, chosen: Sequence[str]) -> str:
 
 
 MAYBE_BAD = "have 0 or -1 as their"
-UNUSED_PAIRS = f"have a rejected answer, which is not used; {_TRL.format('DPOTrainer')}"
+UNUSED_PAIRS = f"have a rejected answer, which is not used; {TRL.format('DPOTrainer')}"

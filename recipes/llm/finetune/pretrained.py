@@ -64,8 +64,7 @@ class Tokenization:
         import transformers
 
         check_folder(name)
-        with loading(name):
-            config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+        config = config_of(name)
         _check_causal(name, config)
         with loading(name):
             tokenizer = transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False)
@@ -120,6 +119,14 @@ class Tokenization:
             "the tokenizer of --model.name": _hash_of(tokens),
             "the template (--model.chat_template)": _hash_of(tokenizer.chat_template or plain_template(tokenizer)),
         }
+
+
+def config_of(name: str) -> Any:
+    """Load the configuration of a model, without running code that comes with it."""
+    import transformers
+
+    with loading(name):
+        return transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
 
 
 def _configured_stops(name: str, config: Any) -> list[int]:
@@ -183,15 +190,13 @@ def load(
     Raises:
         InputError: with the cause in one line.
     """
-    import transformers
-
     if quantize:
         require_quantization()
     check = partial(check_weights, name, ignored)
     how = f" with --model.attention={attention}" if attention else ""
     with loading(name, how), causal_lm.bars_on_terminals_only():
         model = causal_lm.load(name, lora, dtype, attention=attention, check=check, quantize=quantize, **adapters)
-        stored = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+    stored = config_of(name)
     # Some classes skip the other parts of their model by design, and report nothing.
     files_have_other_parts = stored.get_text_config() is not stored
     model_has_only_text = model.config.get_text_config() is model.config
@@ -216,10 +221,7 @@ def require_quantization() -> None:
 
 def is_quantized(name: str) -> bool:
     """Check for a model that was saved with quantized weights."""
-    import transformers
-
-    with loading(name):
-        config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+    config = config_of(name)
     return any(getattr(each, "quantization_config", None) for each in (config, config.get_text_config()))
 
 

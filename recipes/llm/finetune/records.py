@@ -12,6 +12,7 @@ from typing import Any
 from lightning_dopt.errors import RefusalError
 
 from ..._common.errors import InputError
+from ..._common.wording import option
 from . import preferences
 from .messages import (
     AS_JSON,
@@ -79,6 +80,9 @@ _REPEATS = "have an answer that begins with its prompt; if the column has whole 
 _ASKS_AGAIN = (
     "have a question after their prompt; if the answers are whole chats, pass only their column in --data.columns"
 )
+_TWO_ANSWERS = "have different answers in"
+REFUSED = (preferences.MAYBE_BAD, _TWO_ANSWERS)
+"""The beginnings of the doubts that stop a run."""
 USUAL_IN_FEW = (_PRINTED, _AS_JSON, _REPEATS)
 """Doubts that count only if they concern most rows."""
 
@@ -97,8 +101,6 @@ class Columns:
         InputError: another number of names.
     """
 
-    inputs: tuple[str, ...] = (*_CHATS, *_PROMPTS, *_ANSWERS, *_SYSTEMS, *_HISTORIES, "context", "passage", "reasoning")
-    """The names of columns that may be meant for training, so that it is worth a warning if they are unused."""
     labels: Sequence[str] = ()
     """The names that a column of labels may have."""
     reads_documents = True
@@ -143,8 +145,8 @@ class Columns:
         """Check that an object of JSON with these keys is a row, and no wrapper around rows."""
         return bool(Columns(None).fit(names))
 
-    def describe(self, metadata: Mapping[bytes, bytes]) -> None:
-        """Take note of what the schema of a parquet or Arrow file says of its columns."""
+    def describe(self, file: Path) -> None:
+        """Take note of what a file says of its columns, before its rows are read."""
 
     def wanted(self, names: Sequence[str]) -> list[str]:
         """Return all columns that a row with these may use."""
@@ -156,13 +158,15 @@ class Columns:
         found = ", ".join(repr(name[:30]) for name in names[:8])
         if self.names is not None:
             return f"--data.columns names {', '.join(map(repr, self.names))}, but the columns are {found}"
+        return f"the columns are {found}; {self.advice(names)}"
+
+    def advice(self, names: Sequence[str]) -> str:
+        """Say what to do if none of these columns has a usual name."""
         if preferences.has_pairs(names):
             prompt = _first_in((*_PROMPTS, *_CHATS, *_TEXTS), set(map(normalized, names)))
-            return f"the columns are {found}; {preferences.advice_for_pairs(names, prompt)}"
-        return (
-            f"the columns are {found}; expected 'messages', 'prompt' and 'completion', or 'text'; name yours with "
-            "--data.columns '[PROMPT,ANSWER]' or '[TEXT]'"
-        )
+            return preferences.advice_for_pairs(names, prompt)
+        usual = "'messages', 'prompt' and 'completion', or 'text'"
+        return f"expected {usual}; name yours with --data.columns '[PROMPT,ANSWER]' or '[TEXT]'"
 
     def record(self, row: Any) -> Record | None:
         """Convert a row; ``None`` if it is empty, or if it rejects its own answer.
@@ -219,6 +223,10 @@ class Columns:
         return _whole_chat(cells, messages)
 
     def _pair(self, cells: _Cells, value: Any, prompt: str, answer: str) -> list[Message]:
+        for other in _ANSWERS if self.names is None else ():
+            if other in cells.left and cells.left[other] != cells.left.get(answer):
+                advice = f"choose one, as with {option('columns', [prompt, other])}"
+                self.doubts[f"{_TWO_ANSWERS} {answer!r} and {other!r}; {advice}"] += 1
         if earlier := as_chat(value):
             return self._answered(earlier, cells.take(answer), answer, listed=True)
         more: list[str] = []

@@ -10,14 +10,14 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from itertools import count, islice, takewhile
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any
 
 from lightning_dopt.files import EncodingError, lines, read_table, read_text, suffix
 from lightning_dopt.files.tables import Table, read_without_header, split
 
-from ..._common.data_sets.formats import batches_of_rows
+from ..._common.data_sets.formats import stored_rows
 from ..._common.errors import TOO_DEEP, InputError
 from ..._common.wording import warn
 from . import files, json_rows
@@ -64,14 +64,13 @@ def advising_encoding() -> Iterator[None]:
 def _records(file: Path, columns: Columns, encoding: str | None, admits: Admits) -> Iterator[tuple[str, Record]]:
     shared = columns.partitions.get(file, {})
     kind = _format(file, columns, encoding)
-    if kind not in ("parquet", "arrow"):
-        columns.describe({})
+    columns.describe(file)
     if kind == "text":
         for piece in _pieces(lines(file, encoding, longest=_LINE), trims=True) if admits(shared) else ():
             yield str(file), piece
         return
     if kind in ("parquet", "arrow"):
-        rows = _columnar(file, columns)
+        rows: Rows = ((f"row {k}", _without_filling(row)) for k, row in enumerate(stored_rows(file, _ROWS), 1))
     elif kind == "json":
         rows = json_rows.rows(file, columns, encoding)
     else:
@@ -196,14 +195,6 @@ def _last_word_end(text: str) -> int:
     if word is None:
         return len(text)
     return word.end()
-
-
-def _columnar(file: Path, columns: Columns) -> Rows:
-    numbers = count(1)
-    for metadata, rows in batches_of_rows(file, _ROWS):
-        columns.describe(metadata)
-        for row in rows:
-            yield f"row {next(numbers)}", _without_filling(row)
 
 
 def _without_filling(value: Any, of_tool: bool = False) -> Any:

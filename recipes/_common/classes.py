@@ -8,11 +8,10 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from .._common.account import refuse_doubts
-from .._common.errors import InputError
-from .._common.labels import as_classes, doubts, in_order, label_name, notes_about_absent
-from .._common.wording import listed
-from .images import Picture, counts_of
+from .account import refuse_doubts
+from .errors import InputError
+from .labels import as_classes, doubts, in_order, label_name, notes_about_absent
+from .wording import listed
 
 _FAR = 0.15
 """The share of its images by which a rank may differ from the mean of all ranks."""
@@ -24,22 +23,12 @@ class RankClasses(NamedTuple):
     train: list[str]
     val: list[str]
     test: list[str]
-    inner: list[str]
-    """If it has one class only: the subfolders of that class."""
     given: list[str] | None
     """Its option ``classes``."""
     has_cells: bool
     """Whether its labels are from cells, and not from the names of folders."""
-
-    @classmethod
-    def of(cls, splits: Mapping[str, Sequence[Picture]], given: list[str] | None, by_folders: bool) -> RankClasses:
-        """Collect the classes of some images."""
-        train, val, test = (list(counts_of(splits[name])) for name in ("train", "val", "test"))
-        inner = set()
-        if by_folders and len({*train, *val, *test}) == 1:
-            paths = (picture.name.split("/") for pictures in splits.values() for picture in pictures)
-            inner = {path[1] for path in paths if len(path) > 2}
-        return cls(train, val, test, sorted(inner), given, not by_folders)
+    inner: Sequence[str] = ()
+    """If it has one class only: the subfolders of that class."""
 
     @property
     def labels(self) -> set[str]:
@@ -75,7 +64,7 @@ def agree(ranks: Sequence[RankClasses], trains: bool, declared: list[str]) -> tu
     )
     if given is not None:
         if unknown := sorted({*trained, *untrained} - set(given)):
-            raise InputError(f"--data.classes does not list the folder {unknown[0]!r}")
+            raise InputError(f"--data.classes does not list {listed(map(repr, unknown))}")
         if untrained:  # replicas that are no ranks of this Trainer may train them
             notes.append(f"only validation has the class(es) {listed(map(repr, untrained))}")
         return given, notes
@@ -90,7 +79,7 @@ def agree(ranks: Sequence[RankClasses], trains: bool, declared: list[str]) -> tu
             raise InputError(f"a class is spelled {other!r} and {label!r}: rename one, or {as_classes(trained)}")
     if untrained and not declared:
         near = spelled.get(_plain(untrained[0]))
-        advice = f"training spells it {near!r}; rename one" if near else "sort its images into the classes of training"
+        advice = f"training spells it {near!r}; rename one" if near else f"correct it, or {as_classes(everywhere)}"
         raise InputError(f"only validation has the class {untrained[0]!r}: {advice}")
     if trains and not declared:
         refuse_doubts(doubts(sorted(trained), any(own.has_cells for own in ranks)))
