@@ -13,7 +13,7 @@ from torchmetrics import CatMetric, MeanMetric, Metric
 
 from lightning_dopt.files.terminal import printable
 
-_IGNORED = -100
+IGNORED = -100
 """The label of an example that only fills a batch."""
 _WIDEST_MATRIX = 20
 _MISTAKES_SHOWN = 15
@@ -36,7 +36,7 @@ class MeanF1(Metric):
 
     def update(self, predictions: Tensor, labels: Tensor) -> None:
         """Count a batch."""
-        counts = (labels != _IGNORED).long()
+        counts = (labels != IGNORED).long()
         self.right.index_add_(0, predictions, (predictions == labels).long())
         self.mentions.index_add_(0, predictions, counts).index_add_(0, labels * counts, counts)
 
@@ -56,8 +56,8 @@ class ClassScores:
 
     def update(self, logits: Tensor, labels: Tensor) -> None:
         """Add a batch."""
-        losses = functional.cross_entropy(logits, labels, ignore_index=_IGNORED, reduction="none")
-        self._loss.update(losses, (labels != _IGNORED).float())
+        losses = functional.cross_entropy(logits, labels, ignore_index=IGNORED, reduction="none")
+        self._loss.update(losses, (labels != IGNORED).float())
         self._pairs.update(torch.stack([labels, logits.argmax(-1)], 1))  # float32 counts 16 million classes exactly
 
     def report(self) -> dict[str, Any]:
@@ -67,7 +67,7 @@ class ClassScores:
         row for each true class. ``mistakes`` has a true class, a prediction and their count, the most frequent first.
         """
         rows = self._pairs.compute().long().view(-1, 2).tolist()
-        pairs = Counter((true, predicted) for true, predicted in rows if true != _IGNORED)
+        pairs = Counter((true, predicted) for true, predicted in rows if true != IGNORED)
         examples, predictions = (Counter(pair[side] for pair in pairs.elements()) for side in (0, 1))
         present = sorted(examples.keys() | predictions.keys())
         classes = {

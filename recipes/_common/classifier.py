@@ -7,11 +7,14 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn import functional
+from torchmetrics import MeanMetric
+from torchmetrics.classification import MulticlassAccuracy
 from typing_extensions import override
 
 from lightning_dopt.lightning import Trainer, _private
 
-from .class_scores import MANY_CLASSES, ClassScores, as_text
+from .class_scores import IGNORED, MANY_CLASSES, ClassScores, as_text
 from .data_sharing import gather
 from .errors import InputError
 from .history import METRIC, DividedData
@@ -28,8 +31,8 @@ _private.note_checkpoints()  # at the import, since spawned ranks create no modu
 class Classifier(WholeRun):
     """A module whose ``forward`` takes the first entry of a batch and returns logits. The second entry has the labels."""
 
-    def __init__(self, default_epochs: int | None = None) -> None:
-        super().__init__(default_epochs)
+    def __init__(self, default_epochs: int | None, bf16: bool | None) -> None:
+        super().__init__(default_epochs, None, bf16)
         self.label_names: list[str] = []
         """The class of each logit; empty until the network is built."""
         self.test_report: dict[str, Any] = {}
@@ -58,6 +61,42 @@ class Classifier(WholeRun):
             return
         if not getattr(trainer.datamodule, "has_given_classes", True):
             self.reorder_classes(stored)
+
+    def _name_outputs(self, classes: Sequence[str]) -> None:
+        """Take the classes of a new network, and make the metrics for them."""
+        self.label_names = list(classes)
+        self.loss = MeanMetric()
+        self.accuracy = MulticlassAccuracy(max(2, len(classes)), average="micro", ignore_index=IGNORED)
+
+    def _metrics(self) -> dict[str, Any]:
+        """Return the metrics of a validation by their names. All but the loss compare predictions with labels."""
+        return {"val/loss": self.loss, "val/acc": self.accuracy}
+
+    def _measure(self, inputs: Any, labels: Tensor) -> None:
+        logits = self._validated_logits(inputs)
+        losses = functional.cross_entropy(logits, labels, ignore_index=IGNORED, reduction="none")
+        self.loss.update(losses, (labels != IGNORED).float())
+        for metric in self._metrics().values():
+            if metric is not self.loss:
+                metric.update(logits.argmax(-1), labels)
+
+    def _validated_logits(self, inputs: Any) -> Tensor:
+        return self(inputs)
+
+    @override
+    def validation_step(self, batch: Any, batch_idx: int) -> None:
+        """Log the metrics; each example of each rank counts once."""
+        self._measure(*batch)
+        self.log_dict(self._metrics(), prog_bar=True, batch_size=len(batch[1]))
+
+    @override
+    def validation_metrics(self, batches: Iterable[Any]) -> dict[str, Tensor]:
+        for batch in batches:
+            self._measure(*batch)
+        values = {name: metric.compute() for name, metric in self._metrics().items()}
+        for metric in self._metrics().values():
+            metric.reset()
+        return values
 
     @override
     def on_test_start(self) -> None:

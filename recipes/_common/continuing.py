@@ -18,25 +18,22 @@ def continuing(sampler: PartitionSampler, trainer: Trainer | None, batch_size: i
     """Return a sampler for training that leaves out what the epoch has trained on, unless the strategy does that."""
     if trainer is None or isinstance(trainer.strategy, RankFiles):
         return sampler
-    return skipping_trained(sampler, trainer, batch_size)
-
-
-def skipping_trained(sampler: PartitionSampler, trainer: Trainer, batch_size: int) -> PartitionSampler:
-    """Return a sampler for training that leaves out what the epoch has trained on."""
-    return _Continuing(sampler, trainer.fit_loop.epoch_loop.batch_progress, batch_size)
+    return SkippingTrained(sampler, trainer, batch_size)
 
 
 def loader_class(sampler: PartitionSampler) -> type[DataLoader[Any]]:
     """Return the class of loader to use with this sampler, if the loader has worker processes."""
-    if isinstance(sampler, _Continuing):
+    if isinstance(sampler, SkippingTrained):
         return _LazyLoader
     return DataLoader
 
 
-class _Continuing(PartitionSampler):
-    def __init__(self, sampler: PartitionSampler, progress: Any, batch_size: int) -> None:
+class SkippingTrained(PartitionSampler):
+    """A sampler for training that leaves out what the epoch has trained on."""
+
+    def __init__(self, sampler: PartitionSampler, trainer: Trainer, batch_size: int) -> None:
         super().__init__(sampler.indices, sampler.seed, sampler.shuffle, sampler.length)
-        self._progress = progress
+        self._progress = trainer.fit_loop.epoch_loop.batch_progress
         self._batch_size = batch_size
 
     @override

@@ -25,6 +25,7 @@ T = TypeVar("T")
 
 _BEAT = 1.0
 """Seconds between the messages of a rank that still works."""
+_UNTOLD = "its data cannot be used; its own output says why"
 
 PAD = -1
 """The index of a sample that only fills a batch of validation. The data set must return one that counts for nothing."""
@@ -62,19 +63,13 @@ def on_every_rank(trainer: Trainer | None, work: Callable[[], T], *, tell_cause:
     # The thread must have left its last collective before this one begins the next.
     heartbeat.result()
 
-    own_message = None
-    if cause is not None:
-        own_message = " ".join(str(cause).splitlines())
-        if not tell_cause:
-            _when_all_are_done(trainer, "its data cannot be used; its own output says why")
-            raise InputError(own_message) from cause
-    messages = _when_all_are_done(trainer, own_message)
+    own = None if cause is None else " ".join(str(cause).splitlines())
+    messages = _when_all_are_done(trainer, own if tell_cause or own is None else _UNTOLD)
+    if own is not None and (not tell_cause or len(set(messages)) == 1):
+        raise InputError(own) from cause
     for rank, message in enumerate(messages):
-        if message is None:
-            continue
-        if len(set(messages)) == 1:
-            raise InputError(message) from cause
-        raise InputError(f"rank {rank}: {message}") from cause
+        if message is not None:
+            raise InputError(f"rank {rank}: {message}") from cause
     return result
 
 

@@ -22,7 +22,7 @@ from lightning_dopt.lightning import (
 )
 from lightning_dopt.strategies.link import has_other_machines
 
-from .data_sharing import has_unseen_replicas
+from .data_sharing import can_compare, has_unseen_replicas
 from .errors import InputError
 from .resuming import another_run, compare
 from .wording import listed
@@ -124,6 +124,10 @@ class DividedData(LightningDataModule):
         if names and not (has_others or self.allow_missing_shards):
             advice = "add them, or pass --data.allow_missing_shards true"
             raise InputError(f"{len(names):,} shard(s) are missing: {listed(names, 3)}; {advice}")
+
+    def _require_comparable(self, what: str, option: str) -> None:
+        if not can_compare(self.trainer):
+            raise InputError(f"the machines of an elastic run cannot compare their {what}: set {option}")
 
     def _require_same_sets(self, before: set[str], kind: str) -> None:
         """Refuse to resume on other training sets. If the user allows changes, ranks with their own may have come or gone."""

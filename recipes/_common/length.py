@@ -23,6 +23,7 @@ from lightning_dopt.tools import check_int
 from .data_sharing import can_compare
 from .errors import InputError
 from .history import History
+from .precision import Bfloat16
 from .resuming import Resume, another_run
 
 AVERAGING = ("WeightAveraging", "StochasticWeightAveraging")
@@ -44,6 +45,7 @@ class WholeRun(LightningModule):
     Args:
         default_epochs: The epochs of a run whose Trainer has neither ``max_epochs`` nor ``max_steps``.
         default_steps: Its optimizer steps.
+        bf16: See :class:`Bfloat16`.
     """
 
     allow_changes = False
@@ -55,7 +57,7 @@ class WholeRun(LightningModule):
     start_options = "--model.name"
     """The options with which a new run starts from an export."""
 
-    def __init__(self, default_epochs: int | None = None, default_steps: int | None = None) -> None:
+    def __init__(self, default_epochs: int | None, default_steps: int | None, bf16: bool | None) -> None:
         super().__init__()
         owner = type(self).__name__
         if default_epochs is not None:
@@ -76,6 +78,7 @@ class WholeRun(LightningModule):
         self._resumed_optimizers: dict[str, list[str]] = {}
         self.resume = Resume()
         self.history = History()
+        self.bf16 = Bfloat16(bf16)
 
     @property
     @override
@@ -127,6 +130,7 @@ class WholeRun(LightningModule):
         self._refuse_other_optimizers()
         self.resume.note_optimizers(self.trainer)
         self.history.settle(self.trainer)
+        self.bf16.choose(self.trainer)  # only now, since a checkpoint may have the option
 
     def _refuse_other_optimizers(self) -> None:
         """Refuse to load the state of one optimizer into another, which Lightning would do next."""
@@ -267,9 +271,7 @@ class WholeRun(LightningModule):
         if trainer.optimizers and "lr" in trainer.optimizers[0].defaults:
             shown.setdefault("--model.lr", trainer.optimizers[0].defaults["lr"])
         shown["--trainer.strategy"] = _private.strategy_name(trainer)
-        shown["--trainer.precision"] = (
-            "bf16-mixed" if hasattr(self, "bf16") and self.bf16.is_used else trainer.precision
-        )
+        shown["--trainer.precision"] = "bf16-mixed" if self.bf16.is_used else trainer.precision
         shown["--trainer.accumulate_grad_batches"] = trainer.accumulate_grad_batches
         shown |= self.resume.card_options(self)
         if self.strategy_name not in (None, "auto"):
@@ -287,12 +289,14 @@ class WholeRun(LightningModule):
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         checkpoint[_OPTIMIZERS] = self._optimizer_classes
         self.resume.save(self, checkpoint)
+        self.bf16.save(checkpoint)
 
     @override
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Take over the first and the last validation of the run, and check that this fit may resume it."""
         division.migrate_checkpoint(checkpoint)
         self.history.load(checkpoint)
+        self.bf16.load(checkpoint)
         self._last_metrics = dict(checkpoint.get(export.KEY, {}).get("card", {}).get("metrics", {}))
         self.initial_metrics = self._last_metrics.pop("0", {})
         if self._trainer is not None and self.trainer.state.fn == "fit":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 import sys
@@ -49,7 +50,7 @@ def in_processes(work: Callable[[Any], T], items: Iterable[Any], workers: int) -
         sampler=items,
         num_workers=workers,
         collate_fn=as_fetched,
-        worker_init_fn=_one_thread,
+        worker_init_fn=_start_worker,
         multiprocessing_context="fork",
         generator=torch.Generator(),  # else a run would draw other random numbers once its data are cached
     )
@@ -62,7 +63,8 @@ def in_processes(work: Callable[[Any], T], items: Iterable[Any], workers: int) -
         yield result
 
 
-def _one_thread(worker: int) -> None:
+def _start_worker(worker: int) -> None:
+    gc.freeze()  # a collection would visit, and so copy, every object of the parent
     os.environ["TOKENIZERS_PARALLELISM"] = "false"  # the threads of the parent's pool do not exist here
 
 

@@ -85,7 +85,7 @@ def _prose_or_code(path: str, files: list[Path]) -> list[Path]:
     chosen = max(kinds, key=lambda kind: sum(file.stat().st_size for file in kind))
     others = sorted(set(files) - set(chosen), key=lambda file: (-file.stat().st_size, file.parts))
     if chosen and others:
-        names = ", ".join(file.name for file in others[:3]) + ", ..." * (len(others) > 3)
+        names = listed((file.name for file in others), 3)
         warn(
             f"TextFolder(path={path!r}): reads {len(chosen)} file(s) such as {chosen[0].name}, and leaves out {names}; "
             "choose with pattern, such as '*.txt' or '*'"
@@ -130,14 +130,41 @@ class ByteWindows(Dataset[Tensor]):
         return len(self._starts)
 
     def __getitem__(self, index: int) -> Tensor:
-        return self.text[self._starts[index] + self._offsets]
+        return self.__getitems__([index])[0]
 
     def __getitems__(self, indices: list[int]) -> Tensor:
         """One batch, shape (len(indices), context + 1), in a single gather."""
         return self.text[self._starts[torch.tensor(indices)][:, None] + self._offsets]
 
 
-class TextFolder(LightningDataModule):
+class WindowData(LightningDataModule):
+    """Loads the windows that the ``setup`` of a subclass has made."""
+
+    partition: Literal["iid", "contiguous"] = "iid"
+    _train: ByteWindows | None = None
+    _val: ByteWindows | None = None
+
+    def __init__(self, context: int, batch_size: int, seed: int, num_workers: int) -> None:
+        super().__init__()
+        owner = type(self).__name__
+        self.context = check_int(owner, "context", context, 1)
+        self.batch_size = check_int(owner, "batch_size", batch_size, 1)
+        self.seed = check_int(owner, "seed", seed, 0)
+        self.num_workers = check_int(owner, "num_workers", num_workers, 0)
+
+    def train_dataloader(self) -> DataLoader[Tensor]:
+        """Shuffled windows of this worker's part."""
+        assert self._train is not None
+        sampler = rank_sampler(len(self._train), self.trainer, self.partition, seed=self.seed)
+        return memory_loader(self._train, self.batch_size, self.num_workers, sampler)
+
+    def val_dataloader(self) -> DataLoader[Tensor]:
+        """All validation windows, in one fixed random order: with ``limit_val_batches`` still a sample of all the text."""
+        assert self._val is not None
+        return memory_loader(self._val, self.batch_size, self.num_workers)
+
+
+class TextFolder(WindowData):
     """Windows of bytes from the files of a folder, read once, in sorted order, so that all workers hold the same text.
 
     The last ``val_fraction`` of *every file* is held out, so that validation covers the same kinds of text as training;
@@ -174,20 +201,13 @@ class TextFolder(LightningDataModule):
         num_workers: int = 0,
         partition: Literal["iid", "contiguous"] = "iid",
     ) -> None:
-        super().__init__()
-        least = {"context": 1, "batch_size": 1, "seed": 0, "num_workers": 0}
-        given = {"context": context, "batch_size": batch_size, "seed": seed, "num_workers": num_workers}
-        for name, value in given.items():
-            check_int("TextFolder", name, value, least[name])
-        check_float("TextFolder", "val_fraction", val_fraction, 0.0, 1.0, open_low=True, open_high=True)
-        if max_bytes is not None:
-            check_int("TextFolder", "max_bytes", max_bytes, 1)
-        check_choice("TextFolder", "partition", partition, ("iid", "contiguous"))
-        self.path, self.pattern, self.context, self.batch_size = path, pattern, context, batch_size
-        self.val_fraction, self.max_bytes, self.seed = val_fraction, max_bytes, seed
-        self.num_workers, self.partition = num_workers, partition
-        self._train: ByteWindows | None = None
-        self._val: ByteWindows | None = None
+        super().__init__(context, batch_size, seed, num_workers)
+        self.path, self.pattern = path, pattern
+        self.val_fraction = check_float(
+            "TextFolder", "val_fraction", val_fraction, 0.0, 1.0, open_low=True, open_high=True
+        )
+        self.max_bytes = None if max_bytes is None else check_int("TextFolder", "max_bytes", max_bytes, 1)
+        self.partition = check_choice("TextFolder", "partition", partition, ("iid", "contiguous"))
         self.files = text_files(path, pattern)  # a wrong path ends here, before processes start
 
     def setup(self, stage: str) -> None:
@@ -221,14 +241,7 @@ class TextFolder(LightningDataModule):
         self._val = ByteWindows(torch.frombuffer(tails, dtype=torch.uint8), self.context, mixed=True)
 
     def train_dataloader(self) -> DataLoader[Tensor]:
-        """Shuffled windows of this worker's part (:func:`recipes._common.loading.memory_loader`)."""
-        assert self._train is not None
+        """Shuffled windows of this worker's part. A folder with held-out files is refused."""
         if self.path is not None and self.pattern is None and len(self.files) > 1:
             _check_held_out(self.path, self.files)
-        sampler = rank_sampler(len(self._train), self.trainer, self.partition, seed=self.seed)
-        return memory_loader(self._train, self.batch_size, self.num_workers, sampler)
-
-    def val_dataloader(self) -> DataLoader[Tensor]:
-        """All validation windows, in one fixed random order: with ``limit_val_batches`` still a sample of all files."""
-        assert self._val is not None
-        return memory_loader(self._val, self.batch_size, self.num_workers)
+        return super().train_dataloader()

@@ -44,10 +44,6 @@ class _InputColumns(Columns):
         raise NotImplementedError
 
     @override
-    def is_row(self, names: Iterable[str]) -> bool:
-        return bool(self.fit(names))
-
-    @override
     def advice(self, names: Sequence[str]) -> str:
         return f"expected {self.usual}; name yours with --data.columns '[NAME]'"
 
@@ -117,7 +113,7 @@ class _FileInputs(Inputs):
         super().__init__()
         self._paths = files.as_list(path)
         self._files = [file for each in self._paths for file in files.find(each, "--data.path")]
-        self.columns = self._kind_of_columns(None if columns is None else [str(name) for name in columns])
+        self.columns = self._kind_of_columns(columns)
         self.context = None if context is None else check_int(type(self).__name__, "context", context, 2)
         self.batch_size = check_int(type(self).__name__, "batch_size", batch_size, 1)
         self.encoding = codec_name(encoding)

@@ -17,6 +17,8 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.pipeline.runtime import Family, register_family
 from lightning_dopt.tools import check_float, check_int
 
+from .._common.decay import parameter_groups
+
 VOCABULARY = 256
 
 
@@ -142,12 +144,7 @@ class LanguageModel(LightningModule):
 
     def configure_optimizers(self) -> OptimizerLRSchedulerConfig:
         """AdamW in two groups (matrices with decay, vectors without) and a schedule that moves every step."""
-        weights = [p for p in self.parameters() if p.requires_grad]
-        groups = [
-            {"params": [p for p in weights if p.dim() >= 2], "weight_decay": self.weight_decay},
-            {"params": [p for p in weights if p.dim() < 2], "weight_decay": 0.0},
-        ]
-        optimizer = torch.optim.AdamW(groups, lr=self.lr, betas=self.betas)
+        optimizer = torch.optim.AdamW(parameter_groups(self, self.weight_decay), lr=self.lr, betas=self.betas)
         steps = self.trainer.estimated_stepping_batches if self.max_steps is None else self.max_steps
         factor = partial(warmup_cosine, warmup_steps=self.warmup_steps, max_steps=steps)
         schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, factor)

@@ -5,16 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import torch
-from lightning.pytorch import LightningDataModule
 from torch import Tensor
-from torch.utils.data import DataLoader
 
-from lightning_dopt.data import rank_sampler
 from lightning_dopt.files import FileError
 from lightning_dopt.tools import check_choice, check_int
 
-from .._common.loading import memory_loader
-from .data import ByteWindows
+from .data import ByteWindows, WindowData
 from .token_types import TYPES, TokenType, read_tokens
 
 _CHECKED = 2**26
@@ -42,9 +38,6 @@ class TokenWindows(ByteWindows):
         for place in (int(first.argmin()), int(first.argmax())):
             self._check(int(first[place]), place)
 
-    def __getitem__(self, index: int) -> Tensor:
-        return self.__getitems__([index])[0]
-
     def __getitems__(self, indices: list[int]) -> Tensor:
         """One batch, shape (len(indices), context + 1)."""
         places = (self._starts[torch.tensor(indices)][:, None] + self._offsets).numpy()
@@ -63,7 +56,7 @@ class TokenWindows(ByteWindows):
             )
 
 
-class TokenFiles(LightningDataModule):
+class TokenFiles(WindowData):
     """Windows of tokens from ``.npy`` files, or from files that hold nothing but little-endian integers.
 
     Any tokenizer makes them: ``numpy.save("train.npy", numpy.array(ids, dtype="uint32"))``. Files are mapped, not read,
@@ -99,17 +92,10 @@ class TokenFiles(LightningDataModule):
         dtype: TokenType | None = None,
         vocabulary: int | None = None,
     ) -> None:
-        super().__init__()
-        check_int("TokenFiles", "context", context, 1)
-        check_int("TokenFiles", "batch_size", batch_size, 1)
-        check_int("TokenFiles", "seed", seed, 0)
-        check_int("TokenFiles", "num_workers", num_workers, 0)
+        super().__init__(context, batch_size, seed, num_workers)
         self.dtype = None if dtype is None else check_choice("TokenFiles", "dtype", dtype, TYPES)
         self.vocabulary = None if vocabulary is None else check_int("TokenFiles", "vocabulary", vocabulary, 1)
-        self.train, self.val, self.context, self.batch_size = train, val, context, batch_size
-        self.seed, self.num_workers = seed, num_workers
-        self._train: ByteWindows | None = None
-        self._val: ByteWindows | None = None
+        self.train, self.val = train, val
 
     def setup(self, stage: str) -> None:
         """Map the files, unless that is done.
@@ -139,14 +125,3 @@ class TokenFiles(LightningDataModule):
         rows = getattr(getattr(module, "embedding", None), "num_embeddings", None)
         size = getattr(module, "hparams", {}).get("vocabulary", rows)
         return size if isinstance(size, int) else rows
-
-    def train_dataloader(self) -> DataLoader[Tensor]:
-        """Shuffled windows of this worker's part."""
-        assert self._train is not None
-        sampler = rank_sampler(len(self._train), self.trainer, "iid", seed=self.seed)
-        return memory_loader(self._train, self.batch_size, self.num_workers, sampler)
-
-    def val_dataloader(self) -> DataLoader[Tensor]:
-        """All validation windows, in one fixed random order."""
-        assert self._val is not None
-        return memory_loader(self._val, self.batch_size, self.num_workers)

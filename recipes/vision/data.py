@@ -50,7 +50,8 @@ class PictureSet(Dataset[Batch]):
         return len(self.targets)
 
     def __getitem__(self, index: int) -> Batch:
-        return self.pictures[index] * self._scale + self._shift, self.targets[index]
+        images, labels = self.__getitems__([index])
+        return images[0], labels[0]
 
     def __getitems__(self, indices: list[int]) -> Batch:
         """One batch: float32 of shape (len(indices), channels, height, width), and labels."""
@@ -60,10 +61,6 @@ class PictureSet(Dataset[Batch]):
 
 class AugmentedSet(PictureSet):
     """Mirrors half of the images, and shifts each by up to four pixels into a black border."""
-
-    def __getitem__(self, index: int) -> Batch:
-        images, labels = self.__getitems__([index])
-        return images[0], labels[0]
 
     def __getitems__(self, indices: list[int]) -> Batch:
         height, width = self.pictures.shape[-2:]
@@ -113,16 +110,15 @@ class ImageData(LightningDataModule):
         augment: bool = False,
     ) -> None:
         super().__init__()
-        check_choice("ImageData", "dataset", dataset, _NAMES)
-        check_choice("ImageData", "partition", partition, ("iid", "dirichlet"))
-        check_float("ImageData", "alpha", alpha, 0.0, open_low=True, open_high=True)
-        check_int("ImageData", "batch_size", batch_size, 1)
-        check_int("ImageData", "image_size", image_size, 1)
-        check_int("ImageData", "seed", seed, 0)
-        check_int("ImageData", "num_workers", num_workers, 0)
-        self.dataset, self.root, self.download, self.batch_size = dataset, root, download, batch_size
-        self.image_size, self.partition, self.alpha, self.seed = image_size, partition, alpha, seed
-        self.num_workers = num_workers
+        self.dataset = check_choice("ImageData", "dataset", dataset, _NAMES)
+        self.partition = check_choice("ImageData", "partition", partition, ("iid", "dirichlet"))
+        self.alpha = check_float("ImageData", "alpha", alpha, 0.0, open_low=True, open_high=True)
+        self.batch_size = check_int("ImageData", "batch_size", batch_size, 1)
+        self.image_size = check_int("ImageData", "image_size", image_size, 1)
+        self.seed = check_int("ImageData", "seed", seed, 0)
+        self.num_workers = check_int("ImageData", "num_workers", num_workers, 0)
+        self.root, self.download = root, download
+        self._folder = Path(root).expanduser()
         self.augment = augment
         self._train: PictureSet | None = None
         self._val: PictureSet | None = None
@@ -163,10 +159,6 @@ class ImageData(LightningDataModule):
         """All validation images in order."""
         assert self._val is not None
         return memory_loader(self._val, self.batch_size, self.num_workers)
-
-    @property
-    def _folder(self) -> Path:
-        return Path(self.root).expanduser()
 
     def _find(self) -> list[Path] | None:
         if self.dataset == "digits":

@@ -32,15 +32,9 @@ class Images(NamedTuple):
 
 
 def digits() -> tuple[Images, Images]:
-    """Scikit-learn's 1,797 digits of 8 x 8; every fifth is for validation.
+    """Scikit-learn's 1,797 digits of 8 x 8; every fifth is for validation."""
+    from sklearn.datasets import load_digits
 
-    Raises:
-        ImportError: scikit-learn is not installed.
-    """
-    try:
-        from sklearn.datasets import load_digits
-    except ImportError:
-        raise ImportError("ImageData(dataset='digits') needs scikit-learn: pip install scikit-learn") from None
     bunch = load_digits()
     pictures = (torch.from_numpy(bunch.images) * (255 / 16)).round().to(torch.uint8)[:, None]
     held = torch.arange(len(pictures)) % 5 == 4
@@ -101,15 +95,9 @@ def load(dataset: str, files: list[Path]) -> tuple[Images, Images]:
 
 
 def download(dataset: str, root: Path) -> None:
-    """Let torchvision put the data set under ``root``.
+    """Let torchvision put the data set under ``root``."""
+    from torchvision import datasets
 
-    Raises:
-        ImportError: torchvision is not installed.
-    """
-    try:
-        from torchvision import datasets
-    except ImportError:
-        raise ImportError("ImageData(download=True) needs torchvision: pip install torchvision") from None
     getattr(datasets, _TORCHVISION[dataset])(str(root), download=True)
 
 

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, Literal
 
 import torch
 from timm.data import Mixup, resolve_data_config
 from torch import Tensor, nn
 from torch.nn import functional
-from torchmetrics import MeanMetric
-from torchmetrics.classification import MulticlassAccuracy
 
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.errors import RefusalError
@@ -28,11 +26,9 @@ from .._common.data_sharing import on_every_rank
 from .._common.errors import InputError
 from .._common.length import AVERAGING
 from .._common.loss_log import log_loss
-from ..llm.precision import Bfloat16
 from ..predictions import Inputs
 from . import network, optimizers, speed
 from .ema import ModelEma
-from .loading import IGNORED
 from .pictures import PictureFolder
 from .reading import FULL_BITS
 
@@ -111,10 +107,9 @@ class Finetune(Classifier):
         channels_last: bool | None = False,
         compile: bool = False,
     ) -> None:
-        super().__init__(default_epochs)
+        super().__init__(default_epochs, bf16)
         owner = type(self).__name__
         self.save_hyperparameters(ignore=["bf16", "channels_last", "compile"])  # these follow the machine
-        self.bf16 = Bfloat16(bf16)
         self._channels_last = channels_last
         self._is_channels_last = False
         self._compiles = compile
@@ -260,13 +255,10 @@ class Finetune(Classifier):
         self._is_channels_last = speed.uses_channels_last(self._channels_last, self._trainer)
         if self._is_channels_last:
             model.to(memory_format=torch.channels_last)
-        self.model, self.label_names = model, list(classes)
+        self.model = model
+        self._name_outputs(classes)
         self._pretrained_cfg = config | {"num_classes": len(classes), "label_names": list(classes)}
         self.data_config = resolve_data_config(pretrained_cfg=config)
-        self.loss, self.accuracy = (
-            MeanMetric(),
-            MulticlassAccuracy(max(2, len(classes)), average="micro", ignore_index=IGNORED),
-        )
         self.train(self.training)
 
     def _config(self, model: Any, channels: int) -> dict[str, Any]:
@@ -309,9 +301,8 @@ class Finetune(Classifier):
         return logits.float() if self.bf16.is_used else logits
 
     def on_fit_start(self) -> None:
-        """Choose the precision and compile, now that a checkpoint has been loaded and the layers are final."""
+        """Compile, now that a checkpoint has been loaded and the layers are final."""
         super().on_fit_start()
-        self.bf16.choose(self.trainer)
         if self._compiles:
             speed.compile_blocks(self.model, self.trainer)
 
@@ -333,33 +324,13 @@ class Finetune(Classifier):
         images, targets = mix(images[even], labels[even])
         return images[:count], targets[:count]
 
-    def validation_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
-        """Log loss and accuracy; each image of each rank counts once."""
-        self._measure(*batch)
-        self.log_dict({"val/loss": self.loss, "val/acc": self.accuracy}, prog_bar=True)
-
-    def validation_metrics(self, batches: Iterable[tuple[Tensor, Tensor]]) -> dict[str, Tensor]:
-        """See :class:`WholeRun`."""
-        for batch in batches:
-            self._measure(*batch)
-        metrics = {"val/loss": self.loss.compute(), "val/acc": self.accuracy.compute()}
-        self.loss.reset()
-        self.accuracy.reset()
-        return metrics
-
     def _validated_logits(self, images: Tensor) -> Tensor:
         """Return the logits of the moving average, if there is one. Swapping it in would compete with the strategy."""
         if self._ema is None or not self._ema.average or self.trainer.sanity_checking:
-            return self(images)
+            return self(images).float()
         own = self.state_dict()
         average = {name: tensor.to(own[name].dtype) for name, tensor in self._ema.average.items()}
-        return torch.func.functional_call(self, average, (images,), tie_weights=False)
-
-    def _measure(self, images: Tensor, labels: Tensor) -> None:
-        logits = self._validated_logits(images).float()
-        losses = functional.cross_entropy(logits, labels, ignore_index=IGNORED, reduction="none")
-        self.loss.update(losses, (labels != IGNORED).float())
-        self.accuracy.update(logits.argmax(-1), labels)
+        return torch.func.functional_call(self, average, (images,), tie_weights=False).float()
 
     def configure_optimizers(self) -> Any:
         """The optimizer, without decay of norms and biases, and a schedule over all steps."""
@@ -395,7 +366,6 @@ class Finetune(Classifier):
         super().on_save_checkpoint(checkpoint)
         if self._ema is not None:
             self._ema.add_to(checkpoint)
-        self.bf16.save(checkpoint)
         options = _options(self.hparams) | {"freeze_statistics": bool(self.freeze_statistics)}
         base = self.model.pretrained_cfg.get("hf_hub_id") or self.name  # type: ignore[union-attr, operator]
         card = self._card("image-classification", base if self.pretrained else None, options)
@@ -428,7 +398,6 @@ class Finetune(Classifier):
         if self.label_names and trainer is not None and trainer.state.fn == "fit":
             self._compare_options(checkpoint)
         super().on_load_checkpoint(checkpoint)
-        self.bf16.load(checkpoint)
         bits = saved.get("bits", FULL_BITS)
         if self.label_names and bits != self.bits:
             rank_zero_warn(f"{source} was trained with --data.bits {bits}, and keeps that instead of {self.bits}")

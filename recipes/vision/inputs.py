@@ -64,35 +64,20 @@ class ImageInputs(Inputs):
     @override
     def setup(self, stage: str) -> None:
         """Find the images. A damaged one keeps its row, without a prediction."""
+        inputs: list[shards.Input]
         if self._shards:
-            self._set_up_shards()
-            return
-        files = self._files()
-        with ThreadPoolExecutor() as threads:
-            faults = list(threads.map(_fault, files))
-        self.rows = [{"file": file} for file in files]
-        self._readable: Any = [
-            (place, Picture("", file, file)) for place, file in enumerate(files) if not faults[place]
-        ]
-        damaged = list(filter(None, faults))
+            options = shard_index.Options(self.columns and self.columns[:1], needs_labels=False)
+            inputs = list(shards.inputs(self._shards, options, self.cache))
+        else:
+            with ThreadPoolExecutor() as threads:
+                inputs = list(threads.map(_input, self._files()))
+        self.rows = [row for row, _ in inputs]
+        self._readable: Any = [(place, image) for place, (_, image) in enumerate(inputs) if isinstance(image, Picture)]
+        damaged = [image for _, image in inputs if isinstance(image, str)]
         if not self._readable:
-            raise InputError(f"cannot read {listed(damaged, 3)}; pass an image or a folder of images")
+            raise InputError(f"{self.path}: has no image that can be read: {listed(damaged, 3)}")
         if damaged:
             warnings.warn(f"cannot read {len(damaged):,} image(s): {listed(damaged)}", stacklevel=1)
-
-    def _set_up_shards(self) -> None:
-        """A row of the predictions names the shard, the row there, and the key of a sample in a tar file."""
-        options = shard_index.Options(self.columns and self.columns[:1], needs_labels=False)
-        self.rows = []
-        self._readable = []
-        for row, picture in shards.inputs(self._shards, options, self.cache):
-            if picture is not None:
-                self._readable.append((len(self.rows), picture))
-            self.rows.append(row)
-        if not self._readable:
-            raise InputError(f"{self.path}: has no image that can be read")
-        if damaged := len(self.rows) - len(self._readable):
-            warnings.warn(f"cannot read {damaged:,} image(s); their rows have no prediction", stacklevel=1)
 
     def _files(self) -> list[str]:
         if not self.path.is_dir():
@@ -120,12 +105,12 @@ class ImageInputs(Inputs):
         )
 
 
-def _fault(file: str) -> str:
+def _input(file: str) -> shards.Input:
     try:
         reading.look(file)
     except ValueError as error:
-        return str(error)
-    return ""
+        return {"file": file}, str(error)
+    return {"file": file}, Picture("", file, file)
 
 
 def _batch(config: dict[str, Any], bits: int, entries: list[tuple[int, Picture]]) -> tuple[Tensor, Tensor]:

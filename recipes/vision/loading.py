@@ -12,13 +12,11 @@ from typing_extensions import override
 
 from lightning_dopt.checkpoints.rng import RandomStream
 
+from .._common.class_scores import IGNORED
 from .._common.data_sharing import PAD
 from .._common.errors import InputError
 from . import reading
 from .images import Picture, hash_of
-
-IGNORED = -100
-"""The label of an image that only fills a batch."""
 
 
 class LabeledImages(Dataset[tuple[Tensor, int]]):

@@ -14,6 +14,7 @@ from torchmetrics.classification import MulticlassAccuracy
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.tools import check_choice, check_float, check_int
 
+from .._common.decay import parameter_groups
 from .resnet20 import resnet20
 
 Option = int | float | bool | str | list[int]
@@ -34,10 +35,8 @@ def build(model_name: str, num_classes: int, in_chans: int, pretrained: bool, op
         if pretrained or options:
             raise RefusalError("TimmClassifier(model_name='resnet20'): has no pretrained weights and no model_args")
         return resnet20(num_classes, in_chans)
-    try:
-        import timm
-    except ImportError:
-        raise ImportError("TimmClassifier needs timm: pip install timm") from None
+    import timm
+
     if model_name == "tiny":
         if pretrained:
             raise RefusalError("TimmClassifier(pretrained=True): there are no weights for model_name='tiny'")
@@ -137,11 +136,7 @@ class TimmClassifier(LightningModule):
 
     def _optimizer(self) -> torch.optim.Optimizer:
         """The optimizer in two groups: kernels and matrices with decay, vectors without."""
-        weights = [p for p in self.parameters() if p.requires_grad]
-        groups = [
-            {"params": [p for p in weights if p.dim() >= 2], "weight_decay": self.weight_decay},
-            {"params": [p for p in weights if p.dim() < 2], "weight_decay": 0.0},
-        ]
+        groups = parameter_groups(self, self.weight_decay)
         if self.optimizer == "sgd":
             return torch.optim.SGD(groups, lr=self.lr, momentum=self.momentum)
         return torch.optim.AdamW(groups, lr=self.lr)

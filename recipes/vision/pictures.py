@@ -27,7 +27,7 @@ from .._common import resuming
 from .._common.account import Account, refuse_doubts
 from .._common.classes import RankClasses, agree, shares_differ
 from .._common.classifier import build_network, has_all, stored_classes
-from .._common.continuing import continuing, loader_class, skipping_trained
+from .._common.continuing import SkippingTrained, continuing, loader_class
 from .._common.data_sets import hub
 from .._common.data_sets.choice import Wanted
 from .._common.data_sharing import (
@@ -149,6 +149,7 @@ class PictureFolder(DividedData):
         self._is_packed = False
         self.labels, self.split_by = labels, split_by
         self.columns = columns and [str(column) for column in columns]
+        self.has_given_classes = classes is not None
         self._typed_classes = classes
         self._given = None if classes is None else spelled(classes, ())
         self._given_bits = bits
@@ -168,17 +169,10 @@ class PictureFolder(DividedData):
         self._stored: list[str] = []
         """The classes of the run that this fit continues, or of the export that is evaluated."""
 
-    @property
-    def has_given_classes(self) -> bool:
-        """Whether the option ``classes`` is set."""
-        return self._given is not None
-
     def setup(self, stage: str) -> None:
         """Find the images, and agree with the other ranks on the classes and on who reads what. Collective."""
-        if self._given is None and not can_compare(self.trainer):
-            raise InputError(
-                "the machines of an elastic run cannot compare their folders: set --data.classes '[a, b, ...]'"
-            )
+        if self._given is None:
+            self._require_comparable("folders", "--data.classes '[a, b, ...]'")
         self._look_at_run(stage)
         self._stored = stored_classes(self, stage) if stage == "fit" else self._classes_of_model()
         folder = self._find(stage)
@@ -222,10 +216,8 @@ class PictureFolder(DividedData):
         gray = all(rank[1] for rank in ranks) and can_compare(self.trainer)
         self.channels = self._given_channels or (1 if gray else 3)
         self.bits = self._given_bits or max(rank[2] or 0 for rank in ranks) or reading.FULL_BITS
-        if folder.bits and not self._given_bits and not can_compare(self.trainer):
-            raise InputError(
-                f"the machines of an elastic run cannot compare their images: set --data.bits {folder.bits}"
-            )
+        if folder.bits and not self._given_bits:
+            self._require_comparable("images", f"--data.bits {folder.bits}")
         needed = {"validate": "val", "test": "test"}.get(stage)
         if needed is not None and not self._shares[needed].total:
             raise InputError(f"--data.path {self.path}: no images to {stage} on: put some into {needed}/CLASS/")
@@ -408,7 +400,7 @@ class PictureFolder(DividedData):
             self.trainer.strategy, PipelineStrategy
         )
         if self._is_packed and follows_counters:
-            sampler = skipping_trained(sampler, self.trainer, self.batch_size)
+            sampler = SkippingTrained(sampler, self.trainer, self.batch_size)
             return self._loader("train", sampler, SeekingLoader, generator=torch.Generator())
         sampler = continuing(sampler, self.trainer, self.batch_size)
         return self._loader("train", sampler, loader_class(sampler))

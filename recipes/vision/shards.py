@@ -28,7 +28,8 @@ from .labels import is_table, tables_among
 from .shard_index import Index, Options
 
 Indexed = list[tuple[Source, Index]]
-Input = tuple[dict[str, object], Picture | None]
+Input = tuple[dict[str, object], Picture | str]
+"""The columns of a prediction's row, and its image, or else the place of a damaged one."""
 
 
 def scan(found: Selection, options: Options, cache: str | None, rules: folders.Rules, account: Account) -> Folder:
@@ -148,12 +149,13 @@ def _join(folder: Folder, indexed: Indexed) -> None:
 
 
 def inputs(sources: Sequence[Source], options: Options, cache: str | None) -> Iterator[Input]:
-    """Yield the shard, the number and the key of each row, with its image unless that is damaged."""
+    """Yield the shard, the number and the key of each row, with its image."""
     for source, index in _indexed(Folder(), sources, options, cache):
         images = PackedImages(index.entries, [_shard(source, index)], index.about.labels)
         by_row = dict(zip(index.entries["row"].tolist(), images, strict=True))
         for row, key in enumerate(index.about.keys, 1):
-            yield {"file": str(source.file), "row": row} | ({"key": key} if key else {}), by_row.get(row)
+            columns = {"file": str(source.file), "row": row} | ({"key": key} if key else {})
+            yield columns, by_row.get(row, f"{source.file}, row {row}")
 
 
 def _shard(source: Source, index: Index) -> Shard:

@@ -15,7 +15,7 @@ from lightning_dopt.recipes.llm.finetune import files, rows
 from lightning_dopt.recipes.llm.finetune.data import EXAMPLE
 from lightning_dopt.recipes.llm.finetune.pretrained import Tokenization
 from lightning_dopt.recipes.llm.finetune.records import Chat, Columns, Text
-from lightning_dopt.recipes.llm.finetune.stored import IGNORED
+from lightning_dopt.recipes.llm.finetune.stored import IGNORED, shifted
 
 from tests.recipes.tokenizing import tokenize
 from tests.support.tiny_lm import CHATML, TextData, tokenizer
@@ -278,7 +278,7 @@ def test_packing_predicts_every_token_once(tmp_path: Path, monkeypatch: pytest.M
     made, text = tokenizer(), "One line.\n\nAnother line.\n  Indented, and the last."
     pieces = list(rows.records(write(tmp_path / "a.txt", text + "\n"), Columns(None), None))
     examples = tokenize([*pieces, ("", Text("Next"))], model(), 8, "")
-    inputs, targets = zip(*(examples[k] for k in range(len(examples))), strict=True)
+    inputs, targets = zip(*(shifted(*examples.row(k)) for k in range(len(examples))), strict=True)
     assert len(pieces) == 3
     assert {len(block) for block in inputs[:-1]} == {8}
     assert "".join(map(made.decode, inputs)) == f"{text}<|eos|>Next"

@@ -13,6 +13,7 @@ from lightning_dopt.recipes.llm.finetune import rows
 from lightning_dopt.recipes.llm.finetune.chats import ChatTokens, LostError
 from lightning_dopt.recipes.llm.finetune.pretrained import Tokenization
 from lightning_dopt.recipes.llm.finetune.records import Chat, Columns
+from lightning_dopt.recipes.llm.finetune.stored import shifted
 
 from tests.recipes.tokenizing import tokenize
 from tests.support.properties import examples
@@ -37,7 +38,7 @@ def trained_passages(template, messages):
     made = shared_tokenizer()
     made.chat_template = template
     tokens, passages, texts = ChatTokens(made), [], []
-    for ids, trained in tokens(Columns(None).record(messages)):
+    for ids, trained in tokens.tokens(tokens.drafts(Columns(None).record(messages))):
         runs = groupby(zip(ids, trained, strict=True), key=lambda pair: pair[1])
         passages += [made.decode([token for token, _ in run]) for flag, run in runs if flag]
         texts.append(made.decode(ids))
@@ -240,5 +241,5 @@ def test_answers_that_touch_share_one_example() -> None:
 def test_only_an_adapter_also_learns_the_token_at_which_its_pretrained_model_stops(adapter: bool) -> None:
     made = tokenizer(CHATML)
     model = Tokenization("tiny", made, stops=[made.eos_token_id], adapter=adapter)
-    example = tokenize([("a", Chat(turns("q", "a")))], model, 99, "")[0]
+    example = shifted(*tokenize([("a", Chat(turns("q", "a")))], model, 99, "").row(0))
     assert made.decode(example[1][example[1] >= 0]) == "a<|end|>" + "<|eos|>" * adapter

@@ -55,6 +55,24 @@ def test_configurations_splits_slices_and_names_of_classes(tmp_path) -> None:
         assert line.startswith(expected), done.stdout
 
 
+@pytest.mark.slow
+def test_the_splits_of_a_converted_set_are_chosen_and_sliced_as_datasets_does(tmp_path) -> None:
+    def table(texts: str) -> bytes:
+        return ("text,label\n" + "".join(f"{text},x\n" for text in texts)).encode()
+
+    files = {"train.csv": table("abcde"), "validation.csv": table("fg"), "test.csv": table("h")}
+    cases = {
+        "a=x b=x c=x d=x e=x;f=x g=x;": {},
+        "b=x c=x;h=x;": {"split": "train[1:3]", "val_split": "test"},
+        "a=x b=x g=x;h=x;": {"split": "train[:40%]+validation[-1:]", "val_split": "test"},
+        "--data.split=three: the files have only the split(s) train, validation, test": {"split": "three"},
+    }
+    with hub.serving("shop/reviews", files, tmp_path) as env:
+        command = [sys.executable, "-c", READ, json.dumps(list(cases.values()))]
+        done = subprocess.run(command, env=os.environ | env, cwd=tmp_path, capture_output=True, text=True)
+    assert done.stdout.splitlines() == list(cases), done.stderr
+
+
 def test_a_mistyped_local_path_is_not_sent_to_the_hub(tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "data").mkdir()

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 from lightning.pytorch.callbacks import LambdaCallback
-from lightning_dopt.recipes.llm import precision
+from lightning_dopt.recipes._common import precision
 from lightning_dopt.recipes.llm.finetune import packing
 
 from tests.support.recipe_jobs import dopt, job, refusal

@@ -91,13 +91,9 @@ def test_messages_as_python_prints_them_are_refused(row: dict) -> None:
         Columns(None).record(row)
 
 
-@pytest.mark.parametrize(
-    ("answer", "said"), [("['a', 'b']", "to_json"), ("Why? So.", "begins with"), (json.dumps([ANSWER]), "JSON of")]
-)
-def test_odd_answers_are_named_if_most_are_so(answer: str, said: str, tmp_path: Path) -> None:
-    odd, plain = ({"prompt": "Why?", "completion": text} for text in (answer, "So."))
-    assert said in warnings_about([odd, odd, plain], tmp_path)[0]
-    assert said not in warnings_about([odd, plain, plain], tmp_path)[0]
+@pytest.mark.parametrize("answer", ["['a', 'b']", "Why? So.", json.dumps([ANSWER])])
+def test_an_answer_is_trained_on_as_it_is_written(answer: str) -> None:
+    assert Columns(None).record({"prompt": "Why?", "completion": answer}).messages[-1]["content"] == answer
 
 
 def test_two_columns_with_different_answers_are_refused(tmp_path: Path) -> None:
@@ -107,6 +103,13 @@ def test_two_columns_with_different_answers_are_refused(tmp_path: Path) -> None:
         warnings_about([row, row | {"answer": "No."}], tmp_path)
     data = TextData(str(tmp_path / "rows.jsonl"), val_fraction=0.0, **advised(refusal.value))
     assert "No." in data.preview(Tokenization("tiny", tokenizer()))
+
+
+def test_a_row_with_the_named_columns_is_no_wrapper_around_its_list(tmp_path: Path) -> None:
+    (tmp_path / "a.jsonl").write_text(json.dumps({"q": "Why?", "a": "So.", "examples": ["one", "two"]}))
+    assert "So." in TextData(str(tmp_path / "a.jsonl"), columns=["q", "a"], val_fraction=0.0).preview(
+        Tokenization("tiny", tokenizer())
+    )
 
 
 def test_a_prompt_that_the_answer_asks_in_other_words_is_named(tmp_path: Path) -> None:

@@ -236,7 +236,7 @@ def test_a_document_in_both_splits_is_left_out_in_a_fit() -> None:
 @pytest.mark.slow
 def test_only_the_beginning_of_a_long_chat_is_tokenized() -> None:
     chat = Chat([{"role": "user", "content": "Go."}, {"role": "assistant", "content": "word, " * 5000 + "end"}])
-    (whole,), (cut,) = ChatTokens(MODEL.tokenizer)(chat), ChatTokens(MODEL.tokenizer, 50)(chat)
+    (whole,), (cut,) = (each.tokens(each.drafts(chat)) for each in map(ChatTokens, [MODEL.tokenizer] * 2, (None, 50)))
     assert [part[:50] for part in cut] == [part[:50] for part in whole]
     assert len(cut[0]) < len(whole[0]) / 5
 

@@ -47,7 +47,7 @@ def class_names(file: Path) -> dict[str, list[str]]:
     import datasets
 
     with blaming(file), file.open("rb") as stream:
-        features = datasets.Features.from_arrow_schema(_batches(file, stream)[0])
+        features = datasets.Features.from_arrow_schema(batches_of(file, stream)[0])
     return {column: each.names for column, each in features.items() if isinstance(each, datasets.ClassLabel)}
 
 
@@ -61,12 +61,12 @@ def table_rows(file: Path) -> Iterator[dict[str, Any]]:
 def stored_rows(file: Path, size: int = _BATCH) -> Iterator[dict[str, Any]]:
     """Yield the rows of a parquet or Arrow file as they are stored. So many are converted at once."""
     with blaming(file), file.open("rb") as stream:
-        for batch in _batches(file, stream, size)[1]:
+        for batch in batches_of(file, stream, size)[1]:
             for start in range(0, len(batch), size):
                 yield from batch.slice(start, size).to_pylist()
 
 
-def _batches(file: Path, stream: BinaryIO, size: int = _BATCH) -> tuple[Any, Iterator[Any]]:
+def batches_of(file: Path, stream: BinaryIO, size: int = _BATCH) -> tuple[Any, Iterator[Any]]:
     """Return the schema and the batches. The stream of ``load_dataset`` would read a whole parquet file ahead."""
     from pyarrow import ipc, memory_map, parquet
 
@@ -118,7 +118,7 @@ def decompress(file: Path, copy: Path) -> None:
                     unpacked.seek(0)
                     shutil.copyfileobj(unpacked, target)
             else:
-                schema, batches = _batches(file, stream)
+                schema, batches = batches_of(file, stream)
                 if format_of(file) == "arrow":
                     writer = ipc.new_stream(target, schema)
                 else:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import inspect
 import re
 import sys
@@ -12,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from lightning_dopt.files import first_line
-from lightning_dopt_command import atomic
 
 from ..errors import InputError
-from .choice import Selection, Source, Wanted, choose
+from .card import Card
+from .choice import Selection, Wanted, select
 
 _PREFIX = re.compile(r"hf://(datasets/)?|https://huggingface\.co/datasets/")
 
@@ -51,41 +50,21 @@ class DataSet:
         if "trust_remote_code" in inspect.signature(datasets.load_dataset_builder).parameters:  # before datasets 4
             options["trust_remote_code"] = False
         with self._loading():
-            self._builder: Any = datasets.load_dataset_builder(name, config, **options)
-            self._builder.download_and_prepare()
-        self.splits = list(self._builder.info.splits)
+            builder: Any = datasets.load_dataset_builder(name, config, **options)
+            builder.download_and_prepare()
+            filled = [split for split, about in builder.info.splits.items() if about.num_examples]
+            self.splits = {
+                split: [each["filename"] for each in builder.as_dataset(split).cache_files] for split in filled
+            }
+            """The files of each split."""
 
     def select(self, wanted: Wanted, uses: Collection[str] = ("train", "val", "test")) -> Selection:
         """Return the files of the splits that are chosen for some uses."""
-        chosen = choose(self.splits, wanted.split, wanted.val_split, are_declared=True)
-        sources = []
-        for use, split in chosen.items():
-            if use in uses:
-                files = self.files(split, "--data.val_split" if use == "val" else "--data.split")
-                sources += [Source(file, f"{split}/{number}", use) for number, file in enumerate(files)]
-        return Selection(sources, chosen=chosen)
-
-    def files(self, split: str, option: str) -> list[Path]:
-        """Return the files of a split, which may be a slice such as ``train[:1000]``.
-
-        Raises:
-            InputError: there is no such split.
-        """
-        try:
-            rows = self._builder.as_dataset(split)
-        except (ValueError, AssertionError) as error:
-            raise InputError(f"{option}={split}: {first_line(error)}") from error
-        if not len(rows):
-            raise InputError(f"{option}={split}: has no rows")
-        whole = [Path(each["filename"]) for each in rows.cache_files]
-        if split in self.splits:
-            return whole
-        # The files have all rows of the split. Their folder is that of one revision, so the slice never gets stale.
-        file = whole[0].with_name(f"slice-{hashlib.sha256(split.encode()).hexdigest()[:12]}.parquet")
-        if not file.exists():
-            with self._loading(), atomic.replacing(file) as temporary:
-                rows.to_parquet(temporary)
-        return [file]
+        card = Card([], {}, None)
+        card.splits = self.splits
+        found = select(Path(), card, wanted, is_on_hub=True)
+        found.sources = [source for source in found.sources if source.split in uses]
+        return found
 
     @contextmanager
     def _loading(self) -> Iterator[None]:

@@ -20,7 +20,7 @@ from lightning_dopt.lightning import rank_zero_info
 from ..._common.classes import RankClasses, agree
 from ..._common.classifier import build_network, has_all, stored_classes
 from ..._common.data_sets import layouts
-from ..._common.data_sharing import PAD, can_compare, gather
+from ..._common.data_sharing import PAD, gather
 from ..._common.errors import InputError
 from ..._common.given_classes import spelled
 from ..._common.labels import as_classes, as_declared, common_order, label_name
@@ -38,6 +38,20 @@ _EMPTY = ("NaN", "nan", "NAN", "<NA>", "#N/A", "\\N")
 """What numpy, pandas, spreadsheets and databases write into an empty cell."""
 _LONGEST_TOKEN = 100
 """Characters for each token of the context beyond which a text is not even tokenized."""
+
+
+class _LabeledSplit(Split):
+    """Some of the examples, as tokens, segments and the name of the class; the index :data:`PAD` gives one without a class."""
+
+    def __init__(self, examples: Examples, indices: Tensor) -> None:
+        super().__init__(examples, indices)
+        labels = str(examples.about["labels"]).encode() + self.targets.numpy().tobytes()
+        self.fingerprint = hashlib.sha256(self.fingerprint.encode() + labels).hexdigest()[:16]
+
+    def __getitem__(self, index: int) -> Any:
+        if index == PAD:
+            return *self.examples.row(0), None
+        return *self.examples.row(int(self.indices[index])), self.examples.about["labels"][self.targets[index]]
 
 
 class LabeledTexts(TextData):
@@ -72,6 +86,7 @@ class LabeledTexts(TextData):
     """
 
     _kind_of_columns = LabeledColumns
+    _split = _LabeledSplit
     _content = "text with a label"
 
     def __init__(
@@ -98,6 +113,7 @@ class LabeledTexts(TextData):
         allow_missing_shards: bool = False,
     ) -> None:
         self.ignore_labels = [label_name(str(label)) for label in ignore_labels or ()]
+        self.has_given_classes = classes is not None
         self._given = None
         if classes is not None:
             self._given = [label_name(name) if isinstance(name, str) else name for name in classes]
@@ -128,11 +144,6 @@ class LabeledTexts(TextData):
         """The classes of all ranks, after ``setup``."""
         self.found: set[str] = set()
         """Those that a model must know. A data set may declare more than it has examples of."""
-
-    @property
-    def has_given_classes(self) -> bool:
-        """Whether the option ``classes`` is set."""
-        return self._given is not None
 
     def _find(self, path: str, option: str, whole: bool) -> dict[str, list[Path]]:
         """Also recognize a folder for each class, and leave out a list of classes that comes with the tables."""
@@ -189,10 +200,8 @@ class LabeledTexts(TextData):
 
     def setup(self, stage: str) -> None:
         """Tokenize the files, and agree with the other ranks on the classes and on who reads what. Collective."""
-        if self._given is None and not can_compare(self.trainer):
-            raise InputError(
-                "the machines of an elastic run cannot compare their labels: set --data.classes '[a, b, ...]'"
-            )
+        if self._given is None:
+            self._require_comparable("labels", "--data.classes '[a, b, ...]'")
         super().setup(stage)
         if self.private:
             raise InputError("DifferentialPrivacy: llm/classify would tell other ranks its labels; use -c llm/private")
@@ -253,10 +262,7 @@ class LabeledTexts(TextData):
 
     def _maker(self, model: Tokenization) -> Maker:
         self._tokenizer = model.tokenizer
-        return _LabeledMaker(model, self._context, self._no_labels())
-
-    def _split(self, examples: Examples, indices: Tensor) -> Split:
-        return _LabeledSplit(examples, indices)
+        return _LabeledMaker(model, self.row_length, self._no_labels())
 
     def _held_out(self, examples: Examples) -> Tensor:
         """A class keeps its examples for training if all would be held out."""
@@ -338,20 +344,6 @@ class _LabeledMaker(Maker):
 
     def _about(self) -> dict[str, Any]:
         return super()._about() | {"labels": list(self._labels)}
-
-
-class _LabeledSplit(Split):
-    """Some of the examples, as tokens, segments and the name of the class; the index :data:`PAD` gives one without a class."""
-
-    def __init__(self, examples: Examples, indices: Tensor) -> None:
-        super().__init__(examples, indices)
-        labels = str(examples.about["labels"]).encode() + self.targets.numpy().tobytes()
-        self.fingerprint = hashlib.sha256(self.fingerprint.encode() + labels).hexdigest()[:16]
-
-    def __getitem__(self, index: int) -> Any:
-        if index == PAD:
-            return *self.examples.row(0), None
-        return *self.examples.row(int(self.indices[index])), self.examples.about["labels"][self.targets[index]]
 
 
 def _counts(split: Split) -> Counter[str]:

@@ -29,11 +29,9 @@ def by_folders(root: Path, files: list[Path], encoding: str | None) -> dict[Path
     inner = {file: names for file, names in inner.items() if names}
     while len({names[0] for names in inner.values()}) == 1 and any(names[1:] for names in inner.values()):
         inner = {file: names[1:] for file, names in inner.items() if names[1:]}
-    if (
-        len(inner) < 2
-        or 2 * len(inner) < len(files)
-        or any(_has_rows(file, encoding) for file in _probes(files, inner))
-    ):
+    tables = [file for file in files if format_of(file) not in (None, "text")]
+    are_most = len(inner) > 1 and 2 * len(inner) >= len(files)
+    if not are_most or any(_has_rows(file, encoding) for file in (next(iter(inner)), *tables)):
         return {}
     found: dict[Path, Place] = {}
     for file, names in inner.items():
@@ -43,11 +41,6 @@ def by_folders(root: Path, files: list[Path], encoding: str | None) -> dict[Path
     if others := [file for file in files if file not in found]:
         warn(f"{root}: {len(others):,} file(s) without a class are left out: {listed(others, 3)}")
     return found
-
-
-def _probes(files: list[Path], documents: dict[Path, list[str]]) -> list[Path]:
-    """Return the first document, and the files that may be tables."""
-    return [next(iter(documents)), *(file for file in files if format_of(file) not in (None, "text"))]
 
 
 def _has_rows(file: Path, encoding: str | None) -> bool:

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.nn import functional
-from torchmetrics import MeanMetric
-from torchmetrics.classification import MulticlassAccuracy
 
 from lightning_dopt import export
 from lightning_dopt.callbacks import LowRank
@@ -29,8 +27,6 @@ from ..._common.loss_log import log_loss
 from ..._common.resuming import another_run
 from ..finetune import runs
 from ..finetune.pretrained import Tokenization
-from ..finetune.stored import IGNORED
-from ..precision import Bfloat16
 from . import network
 from .data import LabeledTexts
 from .records import label_name
@@ -83,7 +79,7 @@ class TextClassifier(Classifier):
         lora_targets: list[str] | None = None,
         bf16: bool | None = False,
     ) -> None:
-        super().__init__(default_epochs)
+        super().__init__(default_epochs, bf16)
         owner = type(self).__name__
         self.name = os.path.expanduser(name)
         self.lora = check_int(owner, "lora", lora, 0)
@@ -98,7 +94,6 @@ class TextClassifier(Classifier):
         self.tokenizer = self.tokenization.tokenizer
         self._files = causal_lm.tokenizer_files(self.name)
         self.history.mark = division.of_export(self.name)
-        self.bf16 = Bfloat16(bf16)
         self._about: dict[str, Any] | None = None
 
     @classmethod
@@ -145,11 +140,6 @@ class TextClassifier(Classifier):
         self.model.config.label2id = {label: k for k, label in enumerate(classes)}
         self._about = None
 
-    def on_fit_start(self) -> None:
-        """Choose the precision, now that a checkpoint has been loaded."""
-        super().on_fit_start()
-        self.bf16.choose(self.trainer)
-
     def _build(self, classes: list[str]) -> None:
         with torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(0)
@@ -158,9 +148,8 @@ class TextClassifier(Classifier):
             self._pretrained = causal_lm.checksum(self.model, without=new)
             if self.lora:
                 network.add_adapters(self.model, self.lora, new, **self._lora_options)
-        self.label_names, self._about = list(classes), None
-        self.loss = MeanMetric()
-        self.accuracy = MulticlassAccuracy(len(classes), average="micro", ignore_index=IGNORED)
+        self._about = None
+        self._name_outputs(classes)
         self.f1 = MeanF1(len(classes))
         self.train(self.training)
 
@@ -181,29 +170,8 @@ class TextClassifier(Classifier):
         log_loss(self, loss, len(batch[1]))
         return loss
 
-    def validation_step(self, batch: Batch, batch_idx: int) -> None:
-        """Log loss, accuracy and F1; each example of each rank counts once."""
-        self._measure(*batch)
-        self.log_dict(self._metrics(), prog_bar=True, batch_size=len(batch[1]))
-
-    def validation_metrics(self, batches: Iterable[Batch]) -> dict[str, Tensor]:
-        """See :class:`WholeRun`."""
-        for batch in batches:
-            self._measure(*batch)
-        values = {name: metric.compute() for name, metric in self._metrics().items()}
-        for metric in self._metrics().values():
-            metric.reset()
-        return values
-
     def _metrics(self) -> dict[str, Any]:
-        return {"val/loss": self.loss, "val/acc": self.accuracy, "val/f1": self.f1}
-
-    def _measure(self, inputs: dict[str, Tensor], labels: Tensor) -> None:
-        logits = self(inputs)
-        losses = functional.cross_entropy(logits, labels, ignore_index=IGNORED, reduction="none")
-        self.loss.update(losses, (labels != IGNORED).float())
-        for metric in (self.accuracy, self.f1):
-            metric.update(logits.argmax(-1), labels)
+        return super()._metrics() | {"val/f1": self.f1}
 
     def configure_optimizers(self) -> Any:
         """AdamW, or SGD for a strategy without gradients; with a warm-up and a linear decay."""
@@ -218,7 +186,6 @@ class TextClassifier(Classifier):
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Add what ``dopt export`` and a resumed run need. A pipeline of ``transformers`` needs adapters merged."""
         super().on_save_checkpoint(checkpoint)
-        self.bf16.save(checkpoint)
         if self._about is None:
             self._about = export.describe(self.model, self.tokenizer, files=self._files, merge=True)
         checkpoint[_RUN] = run = self._run()
@@ -236,4 +203,3 @@ class TextClassifier(Classifier):
         runs.refuse_other_checkpoint(trainer, saved, self._run() if saved else {})
         super().on_load_checkpoint(checkpoint)
         LowRank.restore(self, checkpoint)
-        self.bf16.load(checkpoint)

@@ -97,11 +97,11 @@ class LabeledColumns(Columns):
 
     reads_documents = False
 
-    def __init__(self, names: Sequence[str] | None) -> None:
+    def __init__(self, names: Sequence[str | int] | None) -> None:
         super().__init__(None)
-        if names is not None and (len(names) not in (2, 3) or len(set(map(normalized, names))) < len(names)):
-            raise InputError(f"--data.columns={list(names)}: must be [TEXT,LABEL] or [TEXT,TEXT_PAIR,LABEL]")
-        self.names = None if names is None else [normalized(name) for name in names]
+        self.names = None if names is None else [normalized(str(name)) for name in names]
+        if self.names is not None and (len(self.names) not in (2, 3) or len(set(self.names)) < len(self.names)):
+            raise InputError(f"--data.columns={self.names}: must be [TEXT,LABEL] or [TEXT,TEXT_PAIR,LABEL]")
         self.labels = self.names[-1:] if self.names else LABELS
         self._classes: dict[str, list[str]] = {}
 
@@ -114,10 +114,6 @@ class LabeledColumns(Columns):
     def wanted(self, names: Sequence[str]) -> list[str]:
         """See :class:`Columns`."""
         return self.fit(names)
-
-    def is_row(self, names: Iterable[str]) -> bool:
-        """See :class:`Columns`."""
-        return bool(self.fit(names))
 
     def advice(self, names: Sequence[str]) -> str:
         """See :class:`Columns`."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import compress
 from typing import Any
@@ -12,7 +12,7 @@ from typing import Any
 from lightning_dopt.errors import RefusalError
 
 from . import written
-from .encoding import Encoder
+from .encoding import Encoded, Encoder
 from .messages import Message
 from .records import Chat
 from .template import GUARD, STAND_IN, Span, Template, plain_template
@@ -32,11 +32,12 @@ class UnspellableError(RefusalError):
 
 
 @dataclass
-class _Draft:
+class Draft:
     """The text of a chat up to its last answer, and the answers in it that are trained on, by their index."""
 
     text: str
     answers: dict[int, Span]
+    messages: list[Message]
 
 
 class ChatTokens:
@@ -81,25 +82,25 @@ class ChatTokens:
             return self.tool_template
         return self.template
 
-    def __call__(self, chat: Chat) -> list[Tokens]:
-        """Return the examples of a chat; most chats have one.
+    def drafts(self, chat: Chat) -> list[Draft]:
+        """Return the text of each example of a chat; most chats have one.
 
         Raises:
             LostError: the template loses something that cannot be put back.
-            UnspellableError: the tokenizer does.
+            UnspellableError: an answer has an end within it.
         """
         template = self.template_for(chat)
         if template.repeats:
             raise LostError("writes each answer twice")
         messages = [self._bare(message) for message in chat.messages]
         remaining = [k for k, message in enumerate(messages) if is_answer(message)]
-        examples = []
+        drafts = []
         # Each example ends with the last answer that is left, and also trains the earlier ones that the template keeps whole.
         while remaining:
             draft = self._draft(template, Chat(messages[: remaining[-1] + 1], chat.tools), remaining)
-            examples.append(self._tokens(draft, messages))
+            drafts.append(draft)
             remaining = [k for k in remaining if k not in draft.answers]
-        return examples[::-1]
+        return drafts[::-1]
 
     def _bare(self, message: Message) -> Message:
         """Remove the start and end tokens that a content was formatted with: the template adds them."""
@@ -115,7 +116,7 @@ class ChatTokens:
 
     # ------------------------------------------------------------------ text
 
-    def _draft(self, template: Template, chat: Chat, remaining: list[int]) -> _Draft:
+    def _draft(self, template: Template, chat: Chat, remaining: list[int]) -> Draft:
         """Write a chat that ends with an answer, and find those of the remaining answers that have lost nothing."""
         last = remaining[-1]
         answer = chat.messages[-1]
@@ -145,7 +146,7 @@ class ChatTokens:
             if span.end <= start and self._is_whole(chat.messages[k], text[span.start : span.end]):
                 answers[k] = span
         answers[last] = Span(start, end)
-        return _Draft(text, answers)
+        return Draft(text, answers, chat.messages)
 
     def _is_whole(self, answer: Message, found: str) -> bool:
         """Check that a passage has an answer, its end, and no later message."""
@@ -225,18 +226,26 @@ class ChatTokens:
 
     # ------------------------------------------------------------------ tokens
 
-    def _tokens(self, draft: _Draft, messages: list[Message]) -> Tokens:
-        """Tokenize a draft, and check that the tokens of its answers spell the messages."""
-        text = self._beginning(draft.text)
-        ids, trained = self._encode_with_spans(text, list(draft.answers.values()))
+    def tokens(self, drafts: Sequence[Draft]) -> list[Tokens | None]:
+        """Tokenize drafts. One gives ``None`` if the tokens of its answers do not spell the messages."""
+        texts = [self._beginning(draft.text) for draft in drafts]
+        encoded = self._encoder.each([(text,) for text in texts], special=False, offsets=self.tokenizer.is_fast)
+        return list(map(self._checked, drafts, texts, encoded))
+
+    def _checked(self, draft: Draft, text: str, encoded: Encoded) -> Tokens | None:
+        ids = encoded.ids
+        trained = [False] * len(ids)
+        for span in draft.answers.values():
+            for k in self._within(span, text, encoded):
+                trained[k] = True
         decoded = self.tokenizer.decode(list(compress(ids, trained)), clean_up_tokenization_spaces=False)
         for k, (start, end) in draft.answers.items():
-            parts = [spellings for _, spellings in written.parts(messages[k])]
+            parts = [spellings for _, spellings in written.parts(draft.messages[k])]
             if end > len(text):
                 parts = [[text[start:]]]
             for spellings in parts:
                 if not any(written.spells(decoded, spelling) for spelling in spellings):
-                    raise UnspellableError("characters in an answer that the tokenizer lacks")
+                    return None
         if len(text) < len(draft.text):
             # The last token stands for the rest, which ends with an answer. The caller then reports the chat as cut.
             trained[-1] = True
@@ -244,19 +253,13 @@ class ChatTokens:
             return ids[1:], trained[1:]
         return ids, trained
 
-    def _encode_with_spans(self, text: str, spans: list[Span]) -> Tokens:
-        """Return the tokens of a text, and for each whether it overlaps one of the spans."""
-        if self.tokenizer.is_fast:  # only fast tokenizers know where their tokens are
-            (encoded,) = self._encoder.each([(text,)], special=False, offsets=True)
-            ids, places = encoded.ids, encoded.offsets
-            # Some tokenizers give a token of spaces no width.
-            marks = ([end > first and (start < last or end <= last) for start, end in places] for first, last in spans)
-            trained = list(map(any, zip(*marks, strict=True)))
-        else:
-            ids = self._encode(text)
-            counted = [[_common_length(self._encode(text[:end]), ids) for end in span] for span in spans]
-            trained = [any(first <= k < last for first, last in counted) for k in range(len(ids))]
-        return ids, trained
+    def _within(self, span: Span, text: str, encoded: Encoded) -> Iterable[int]:
+        """Return the places of the tokens that overlap a span."""
+        if not self.tokenizer.is_fast:  # only fast tokenizers know where their tokens are
+            return range(*(_common_length(self._encode(text[:end]), encoded.ids) for end in span))
+        first, last = span
+        # Some tokenizers give a token of spaces no width.
+        return [k for k, (start, end) in enumerate(encoded.offsets) if end > first and (start < last or end <= last)]
 
     def _beginning(self, text: str) -> str:
         """Return enough of a text for the needed tokens. A tokenizer takes hundreds of bytes for each character."""

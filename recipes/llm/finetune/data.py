@@ -44,7 +44,7 @@ from .division import Division
 from .examples import CausalMaker, Maker
 from .packing import Packs
 from .pretrained import Tokenization
-from .records import REFUSED, USUAL_IN_FEW, Columns, ColumnsError, Record
+from .records import REFUSED, Columns, ColumnsError, Record
 from .stored import Examples
 
 EXAMPLE = Path(__file__).with_name("chats.jsonl")
@@ -91,6 +91,7 @@ class TextData(DividedData):
     """
 
     _kind_of_columns = Columns
+    _split: type[Split] = Split
     _content = "text and no chat"
 
     def __init__(
@@ -129,10 +130,7 @@ class TextData(DividedData):
         self._wanted = Wanted(config, split, val_split)
         self.val_fraction = check_float(name, "val_fraction", val_fraction, 0.0, 1.0, open_high=True)
         self.max_val = check_int(name, "max_val", max_val, 1)
-        column_names = None
-        if columns is not None:
-            column_names = [str(column) for column in columns]
-        self.columns = self._kind_of_columns(column_names)
+        self.columns = self._kind_of_columns(columns)
         self.context = None if context is None else check_int(name, "context", context, 2)
         self.batch_size = check_int(name, "batch_size", batch_size, 1)
         self.seed = check_int(name, "seed", seed, 0)
@@ -254,17 +252,19 @@ class TextData(DividedData):
             privacy.private_validation |= any(gather(self.trainer, not has_own_files))
         self._declare()
         self._shares = Shares(self.trainer, self.train.fingerprint, len(self._rows), at_random=True)
+        self.examples_of_all = self._shares.total
+        """The number of distinct training examples on all ranks."""
         self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
         self._shares.training()  # refuses too little data
         self._compare_ranks()
 
     def _declare(self) -> None:
         """Tell a hosted run, and the budget of a private one, which ranks have the same data."""
-        self._rows.dopt_data_id = f"{self.train.fingerprint}, packed: {self.packing and self._context}"
+        self._rows.dopt_data_id = f"{self.train.fingerprint}, packed: {self.packing and self.row_length}"
         self.val.dopt_data_id = self.val.fingerprint
 
     def _pack(self) -> None:
-        self._rows: Split | Packs = Packs(self.train, self._context) if self.packing else self.train
+        self._rows: Split | Packs = Packs(self.train, self.row_length) if self.packing else self.train
 
     def _setup_test(self, model: Tokenization) -> None:
         assert self.trainer is not None
@@ -338,21 +338,12 @@ class TextData(DividedData):
                 return set(gather(self.trainer, train.fingerprint))
         return set()
 
-    @property
-    def examples_of_all(self) -> int:
-        """After ``setup``: the number of distinct training examples on all ranks."""
-        return self._shares.total
-
-    @property
-    def row_length(self) -> int:
-        """After ``setup``: the largest number of tokens in a row of a batch."""
-        return self._context
-
     def _choose_context(self, model: Tokenization) -> None:
         limit = model.max_context
         if self.context is not None and limit is not None and self.context > limit:
             raise InputError(f"--data.context={self.context}: {model.name} takes at most {limit} tokens")
-        self._context = self.context or min(CONTEXT, limit or CONTEXT)
+        self.row_length = self.context or min(CONTEXT, limit or CONTEXT)
+        """The largest number of tokens in a row of a batch."""
 
     def _read(self, model: Tokenization) -> tuple[Split, Split]:
         self._choose_context(model)
@@ -412,12 +403,10 @@ class TextData(DividedData):
         self._account.note("unused columns", map(repr, unused))
 
     def _note_overlap(self, train: Examples, val: Examples) -> None:
-        examples = int(torch.isin(val.digests, train.digests).sum())
-        if examples:
-            self._overlap.append(f"{examples:,} example(s) for validation are also trained on")
-        documents = int(np.isin(val.documents[:, 0], train.documents[:, 0]).sum())
-        if documents:
-            self._overlap.append(f"{documents:,} document(s) for validation are also trained on")
+        hashes = {"example": (val.digests, train.digests), "document": (val.documents[:, 0], train.documents[:, 0])}
+        for kind, (held, trained) in hashes.items():
+            if count := int(np.isin(held, trained).sum()):
+                self._overlap.append(f"{count:,} {kind}(s) for validation are also trained on")
 
     def _hold_out(self, examples: Examples) -> tuple[Split, Split]:
         """Divide examples into training and validation, such that no copy of a held-out text is trained on."""
@@ -444,13 +433,10 @@ class TextData(DividedData):
     def _reading(self, chosen: list[Path]) -> list[Any]:
         """Return what decides the examples of files besides their content and the model, as JSON values."""
         cells = [self.columns.partitions.get(file) for file in chosen]
-        return [self._context, self.private, self.columns.names, self.encoding, cells]
+        return [self.row_length, self.private, self.columns.names, self.encoding, cells]
 
     def _maker(self, model: Tokenization) -> Maker:
-        return CausalMaker(model, self._context, self.private)
-
-    def _split(self, examples: Examples, indices: Tensor) -> Split:
-        return Split(examples, indices)
+        return CausalMaker(model, self.row_length, self.private)
 
     def _examples(self, chosen: list[Path], model: Tokenization, source: str, division: Division, use: str) -> Examples:
         """Tokenize the rows of files that have a use, or find them in the cache."""
@@ -494,8 +480,7 @@ class TextData(DividedData):
         for doubt, count in examples.about["doubts"].items():
             if doubt.startswith(REFUSED):
                 raise InputError(f"{source}: {count:,} row(s) {doubt}")
-            if doubt not in USUAL_IN_FEW or 2 * count > max(examples.about["used"].values(), default=0):
-                warn(f"{self.path}: {count:,} row(s) {doubt}")
+            warn(f"{self.path}: {count:,} row(s) {doubt}")
         return examples
 
     def _cache_folder(self, chosen: list[Path]) -> Path | None:
@@ -560,7 +545,7 @@ class TextData(DividedData):
             "source on the first machine": self._on_hub.get("train", local),
             "packed training rows" if self.packing else "training examples": self._shares.total,
             "validation examples": self._val_shares.total,
-            "context": self._context,
+            "context": self.row_length,
             "batch size of a rank": self.batch_size,
         }
 
@@ -639,7 +624,7 @@ class TextData(DividedData):
     @override
     def state_dict(self) -> dict[str, Any]:
         """Return what a resumed run must have in common with this one."""
-        options = {"context": self._context, "batch_size": self.batch_size, "seed": self.seed}
+        options = {"context": self.row_length, "batch_size": self.batch_size, "seed": self.seed}
         if self.packing:
             options["packing"] = True
         return {"options": options, "fingerprints": self._fingerprints}

@@ -6,7 +6,7 @@ import hashlib
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -17,7 +17,7 @@ from lightning_dopt.files import first_line
 
 from ..._common.errors import InputError
 from . import parallel, stored
-from .chats import ChatTokens, LostError, Tokens, UnspellableError, is_answer
+from .chats import ChatTokens, Draft, LostError, Tokens, UnspellableError, is_answer
 from .encoding import Encoder
 from .parallel import Placed
 from .pretrained import Tokenization
@@ -81,7 +81,8 @@ class Maker:
     def _tokenize_batch(self, records: list[Placed]) -> tuple[list[Any], list[tuple[str, str, str]]]:
         """Return the tokenized records and the notes about them. A worker runs this, and can report only through the result."""
         self._noted = []
-        return self._tokenized(records), self._noted
+        order = {place: k for k, (place, _) in enumerate(records)}
+        return self._tokenized(records), sorted(self._noted, key=lambda note: order[note[2]])
 
     def _tokenized(self, records: list[Placed]) -> list[Any]:
         """Tokenize some records, in any process."""
@@ -133,9 +134,14 @@ class CausalMaker(Maker):
 
     @override
     def _tokenized(self, records: list[Placed]) -> list[np.ndarray | list[Example]]:
+        # All chats are written before any is tokenized, since alternating between Jinja and the tokenizer is much slower.
+        drafts = [self._drafts(each, place) if isinstance(each, Chat) else [] for place, each in records]
+        tokens = iter(self.chat_tokens.tokens(list(chain.from_iterable(drafts))))
         return [
-            list(self._chat(each, place)) if isinstance(each, Chat) else self._text(each, place)
-            for place, each in records
+            list(self._chat(list(islice(tokens, len(own))), place))
+            if isinstance(each, Chat)
+            else self._text(each, place)
+            for (place, each), own in zip(records, drafts, strict=True)
         ]
 
     @override
@@ -202,14 +208,11 @@ class CausalMaker(Maker):
         """Tokenize a text, with or without the special tokens around it."""
         return self.encoder.each([(text,)], special)[0].ids
 
-    def _chat(self, chat: Chat, place: str) -> Iterator[Example]:
-        if not any(map(is_answer, chat.messages)):
-            self._note("without an answer are left out", place)
+    def _chat(self, tokens: list[Tokens | None], place: str) -> Iterator[Example]:
+        whole = list(filter(None, tokens))
+        if len(whole) < len(tokens):
+            self._note("with characters in an answer that the tokenizer lacks are left out", place)
             return
-        if any(message["role"] == "user" and not message["content"] for message in chat.messages):
-            self._note("with an empty prompt are left out", place)
-            return
-        whole = self._tokens(chat, place)
         if self.private and len(whole) > 1:
             raise InputError(
                 f"{place}: the model's template loses a part of an earlier answer, and a private run needs one example for each "
@@ -229,11 +232,17 @@ class CausalMaker(Maker):
             marks = bytes(trained + [True] * len(stop))
             yield Example(self._embedded(ids + stop, place), marks, sum(marks[1:]), digest, prompt)
 
-    def _tokens(self, chat: Chat, place: str) -> list[Tokens]:
+    def _drafts(self, chat: Chat, place: str) -> list[Draft]:
         from jinja2 import TemplateError
 
+        if not any(map(is_answer, chat.messages)):
+            self._note("without an answer are left out", place)
+            return []
+        if any(message["role"] == "user" and not message["content"] for message in chat.messages):
+            self._note("with an empty prompt are left out", place)
+            return []
         try:
-            examples = self.chat_tokens(chat)
+            drafts = self.chat_tokens.drafts(chat)
         except UnspellableError as error:
             self._note(f"with {error} are left out", place)
             return []
@@ -250,7 +259,7 @@ class CausalMaker(Maker):
         for key in sorted(others.difference(_MESSAGE_KEYS)):
             if key not in source:
                 self._note(f"have messages with {key!r}, which the model's template does not use", place)
-        return examples
+        return drafts
 
     def _stop(self, ids: list[int]) -> list[int]:
         """Return the token that an adapter must also learn after an answer, since its pretrained model stops at no other."""

@@ -60,7 +60,7 @@ def _rows_in(value: Any, line: int, columns: Columns) -> Rows:
         table = [{"split": split} | row for split, own in value.items() for row in own]
     elif isinstance(value, dict):
         inner = [v for key, v in value.items() if normalized(key) in _TABLES]
-        if len(inner) == 1 and isinstance(inner[0], list) and not columns.is_row(value):
+        if len(inner) == 1 and isinstance(inner[0], list) and not columns.fit(value):
             table = inner[0]
     if table is None:
         yield f"line {line}", value
@@ -96,7 +96,7 @@ def _long_object(text: _JsonWindow, line: int, columns: Columns) -> Rows:
             raise text.error("Expecting property name enclosed in double quotes")
         key = text.value()
         text.expect(":")
-        if normalized(key) in _TABLES and text.peek() == "[" and not columns.is_row(value):
+        if normalized(key) in _TABLES and text.peek() == "[" and not columns.fit(value):
             has_rows = True
             yield from _long_list(text, line)
         else:

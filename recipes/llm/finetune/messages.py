@@ -26,8 +26,6 @@ _ROLES = {
 }
 _PYTHON_MESSAGES = re.compile(r"\s*(array\()?\[?\s*\{'(role|from|speaker|content|value)':.*\}\s*(\].*)?", re.DOTALL)
 _PYTHON_ROLE = re.compile(rf"'({'|'.join(_ROLE_KEYS)})':\s*'({'|'.join(_ROLES)})'")
-AS_JSON = 'save the table with to_json(orient="records", lines=True) or to_parquet'
-"""The remedy for lists that pandas has turned into text."""
 
 
 class Number(float):
@@ -71,7 +69,8 @@ def is_chat(value: Any) -> bool:
 def refuse_python_messages(value: Any, column: str) -> None:
     """Refuse messages that pandas has saved as text. numpy leaves out commas and entries there, so they are not parsed."""
     if isinstance(value, str) and _PYTHON_MESSAGES.fullmatch(value) and _PYTHON_ROLE.search(value):
-        raise RefusalError(f"{column!r} has messages as Python prints them, {value[:40]!r}; {AS_JSON}")
+        advice = 'save the table with to_json(orient="records", lines=True) or to_parquet'
+        raise RefusalError(f"{column!r} has messages as Python prints them, {value[:40]!r}; {advice}")
 
 
 def as_text(value: Any, what: str) -> str:
@@ -182,10 +181,7 @@ def _message(given: Any, what: str) -> Message:
 
 def _pop(cells: dict[str, Any], keys: tuple[str, ...]) -> Any:
     """Remove and return the value of the first key that is present."""
-    for key in keys:
-        if key in cells:
-            return cells.pop(key)
-    return None
+    return next((cells.pop(key) for key in keys if key in cells), None)
 
 
 def _is_trained(weight: Any, what: str) -> bool:

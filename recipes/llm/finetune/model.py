@@ -25,7 +25,6 @@ from ..._common.errors import InputError
 from ..._common.length import WholeRun
 from ..._common.loss_log import log_loss
 from ..._common.resuming import another_run
-from ..precision import Bfloat16
 from . import memory, packing, pretrained, runs, speeds
 from .data import TextData
 from .dataset import Batch
@@ -108,7 +107,7 @@ class CausalLM(WholeRun):
         split: bool = False,
         memory_gb: float | None = None,
     ) -> None:
-        super().__init__(default_epochs, default_steps)
+        super().__init__(default_epochs, default_steps, bf16)
         owner = type(self).__name__
         self.name = os.path.expanduser(name)
         self.lora = check_int(owner, "lora", lora, 0)
@@ -121,7 +120,6 @@ class CausalLM(WholeRun):
         self.sample_tokens = check_int(owner, "sample_tokens", sample_tokens, 1)
         _check_precision(dtype, quantize, lora)
         self.quantize = quantize
-        self.bf16 = Bfloat16(bf16)
         self.tokenization = self._tokenization(chat_template)
         self.tokenizer = self.tokenization.tokenizer
         self.stage_loader: StageLoader | None = None
@@ -222,9 +220,8 @@ class CausalLM(WholeRun):
 
     @override
     def on_fit_start(self) -> None:
-        """Choose the precision, now that a checkpoint has been loaded."""
+        """Report the speed of the link between the stages of a split model."""
         super().on_fit_start()
-        self.bf16.choose(self.trainer)
         if self.stage_loader is not None:
             speeds.report_link(self.trainer.strategy, self.model, self._data)
 
@@ -459,7 +456,6 @@ class CausalLM(WholeRun):
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Add what ``dopt export`` and a resumed run need, and leave frozen weights out."""
         super().on_save_checkpoint(checkpoint)
-        self.bf16.save(checkpoint)
         checkpoint[_TEMPLATE] = self.tokenizer.chat_template
         converted = {"bf16-true": "bfloat16", "16-true": "float16", "64-true": "float64"}.get(self.trainer.precision)
         card = self._card("text-generation", causal_lm.absolute(self.name), self._options())
@@ -505,7 +501,6 @@ class CausalLM(WholeRun):
         runs.refuse_other_checkpoint(self._trainer, checkpoint.get(self._key), self._run())
         super().on_load_checkpoint(checkpoint)
         LowRank.restore(self, checkpoint)
-        self.bf16.load(checkpoint)
         if self.lora and "averaging_state" in checkpoint:  # WeightAveraging insists on the frozen weights, too
             frozen = {
                 name: p.detach() for name, p in self.named_parameters(remove_duplicate=False) if ".lora_" not in name

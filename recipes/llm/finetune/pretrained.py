@@ -137,11 +137,7 @@ def _configured_stops(name: str, config: Any) -> list[int]:
     with suppress(OSError):  # the model has no generation_config.json
         generation = transformers.GenerationConfig.from_pretrained(name)
     stops = generation.eos_token_id
-    if stops is None:
-        return []
-    if isinstance(stops, int):
-        return [stops]
-    return list(stops)
+    return [stops] if isinstance(stops, int) else list(stops or ())
 
 
 def special_ids(tokenizer: Any) -> set[int]:
@@ -240,12 +236,10 @@ def check_folder(name: str) -> None:
     if is_local and not os.path.isdir(name):
         raise InputError(f"--model.name={name}: no such folder")
     if os.path.isdir(name) and not os.path.exists(f"{name}/config.json"):
+        cause = f"--model.name={name}: the folder has no config.json"
         if os.path.exists(f"{name}/adapter_config.json"):
-            raise InputError(
-                f"--model.name={name}: the folder has no config.json; it has a LoRA adapter: merge it into its model with "
-                f"`dopt export --merge {name} FOLDER`"
-            )
-        raise InputError(f"--model.name={name}: the folder has no config.json")
+            cause += f"; it has a LoRA adapter: merge it into its model with `dopt export --merge {name} FOLDER`"
+        raise InputError(cause)
     if os.path.isdir(name):
         read_config(name)  # transformers fails with errors of many classes if it is damaged
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,7 +14,6 @@ from ..._common.errors import InputError
 from ..._common.wording import option
 from . import preferences
 from .messages import (
-    AS_JSON,
     Message,
     as_chat,
     as_list,
@@ -69,22 +67,12 @@ _TEXTS = ("text", "content", "document", "body")
 _SYSTEMS = ("system", "system_prompt", "system_message")
 _HISTORIES = ("history", "chat_history")
 _TOOLS = ("tools", "functions")
-_PYTHON_LIST = re.compile(r"\[\{?'.*\]|\{'.*\}", re.DOTALL)
-_PRINTED = (
-    f"have an answer that looks like a list or a dictionary of Python; if pandas has turned it into text, {AS_JSON}"
-)
-_AS_JSON = (
-    "have an answer that is trained on as the JSON of messages; if that is not meant, write the prompt as messages, too"
-)
-_REPEATS = "have an answer that begins with its prompt; if the column has whole texts, pass only it in --data.columns"
 _ASKS_AGAIN = (
     "have a question after their prompt; if the answers are whole chats, pass only their column in --data.columns"
 )
 _TWO_ANSWERS = "have different answers in"
 REFUSED = (preferences.MAYBE_BAD, _TWO_ANSWERS)
 """The beginnings of the doubts that stop a run."""
-USUAL_IN_FEW = (_PRINTED, _AS_JSON, _REPEATS)
-"""Doubts that count only if they concern most rows."""
 
 
 class ColumnsError(InputError):
@@ -106,10 +94,10 @@ class Columns:
     reads_documents = True
     """Whether a text file may be one document, and not only a table."""
 
-    def __init__(self, names: Sequence[str] | None) -> None:
+    def __init__(self, names: Sequence[str | int] | None) -> None:
         if names is not None and len(names) not in (1, 2):
             raise InputError(f"--data.columns={list(names)}: must be [TEXT], [CHAT] or [PROMPT,ANSWER]")
-        self.names = None if names is None else [normalized(name) for name in names]
+        self.names = None if names is None else [normalized(str(name)) for name in names]
         self.partitions: dict[Path, dict[str, str]] = {}
         """The cells that all rows of a file have by its folders."""
         self.used: Counter[str] = Counter()
@@ -140,10 +128,6 @@ class Columns:
         if text:
             return [text]
         return []
-
-    def is_row(self, names: Iterable[str]) -> bool:
-        """Check that an object of JSON with these keys is a row, and no wrapper around rows."""
-        return bool(Columns(None).fit(names))
 
     def describe(self, file: Path) -> None:
         """Take note of what a file says of its columns, before its rows are read."""
@@ -260,15 +244,7 @@ class Columns:
             if prompt[-1]["role"] == "user" and messages[0]["role"] in ("user", "system"):
                 self.doubts[_ASKS_AGAIN] += 1
             return _context(prompt) + messages
-        text = as_text(value, repr(column))
-        question = prompt[-1]["content"].strip()
-        if messages:
-            self.doubts[_AS_JSON] += 1
-        elif _PYTHON_LIST.fullmatch(text.strip()):
-            self.doubts[_PRINTED] += 1
-        elif question and text.lstrip().startswith(question) and text.strip() != question:
-            self.doubts[_REPEATS] += 1
-        return [*_context(prompt), {"role": "assistant", "content": text}]
+        return [*_context(prompt), {"role": "assistant", "content": as_text(value, repr(column))}]
 
 
 class _Cells:

@@ -11,6 +11,7 @@ from torch import nn
 from lightning_dopt.strategies import ZerothOrderStrategy
 from lightning_dopt.tools import check_float
 
+from ..._common import decay
 from ..._common.data_sharing import gather
 from ..._common.errors import InputError
 from ..._common.resuming import another_run, compare
@@ -57,12 +58,7 @@ def lora_facts(rank: int, options: dict[str, Any]) -> dict[str, Any]:
 
 def parameter_groups(module: nn.Module, weight_decay: float) -> list[dict[str, Any]]:
     """Return the trained parameters; only matrices decay."""
-    trained = [p for p in module.parameters() if p.requires_grad]
-    groups = [
-        {"params": [p for p in trained if p.dim() > 1], "weight_decay": weight_decay},
-        {"params": [p for p in trained if p.dim() <= 1], "weight_decay": 0.0},
-    ]
-    return [group for group in groups if group["params"]]
+    return [group for group in decay.parameter_groups(module, weight_decay) if group["params"]]
 
 
 def optimizer(module: Any, lr: float | None, default_lr: float, weight_decay: float, warmup: float) -> dict[str, Any]:

@@ -42,7 +42,7 @@ class OnHub:
                 self.splits = list(self._card.splits or splits_by_names(names))
                 return
         self._converted = hub.DataSet(name, config)
-        self.splits = self._converted.splits
+        self.splits = list(self._converted.splits)
 
     def select(self, wanted: Wanted, uses: Collection[str]) -> Selection:
         """Download the splits that are chosen for some uses."""
@@ -93,14 +93,16 @@ def files_of(found: Selection) -> dict[str, list[Path]]:
 def _count_rows(file: Path) -> int:
     from pyarrow import parquet
 
-    if files.format_of(file) != "parquet":
-        raise InputError(f"{file}: only parquet files can be sliced; name a whole split")
-    with formats.blaming(file):
-        return parquet.read_metadata(file).num_rows
+    if formats.format_of(file) is None:
+        raise InputError(f"{file}: only parquet and Arrow files can be sliced; name a whole split")
+    with formats.blaming(file), file.open("rb") as stream:
+        if formats.format_of(file) == "arrow":
+            return sum(map(len, formats.batches_of(file, stream)[1]))
+        return int(parquet.read_metadata(stream).num_rows)
 
 
 def _slice(file: Path, rows: range) -> Path:
-    """Return a file in the cache with some rows of a parquet file."""
+    """Return a file in the cache with some rows of a parquet or Arrow file."""
     from pyarrow import parquet
 
     state = file.stat()
@@ -110,16 +112,13 @@ def _slice(file: Path, rows: range) -> Path:
     part = folder / f"{file.stem}-rows-{rows.start}-{rows.stop}-{key}.parquet"
     if part.exists():
         return part
-    with (
-        formats.blaming(file),
-        parquet.ParquetFile(file) as table,
-        atomic.replacing(part) as temporary,
-        parquet.ParquetWriter(temporary, table.schema_arrow) as writer,
-    ):
-        start = 0
-        for batch in table.iter_batches(1024):
-            writer.write_batch(batch[max(0, rows.start - start) : rows.stop - start])
-            start += len(batch)
-            if start >= rows.stop:
-                break
+    with formats.blaming(file), file.open("rb") as stream, atomic.replacing(part) as temporary:
+        schema, batches = formats.batches_of(file, stream, 1024)
+        with parquet.ParquetWriter(temporary, schema) as writer:
+            start = 0
+            for batch in batches:
+                writer.write_batch(batch[max(0, rows.start - start) : rows.stop - start])
+                start += len(batch)
+                if start >= rows.stop:
+                    break
     return part

@@ -115,9 +115,6 @@ class Examples:
             marks = [1] * len(ids)
         return torch.from_numpy(ids.astype(np.int64)), torch.tensor(marks)
 
-    def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        return shifted(*self.row(index))
-
     def of_prompts(self, candidates: Tensor, count: int) -> Tensor:
         """Choose about ``count`` of some digests, such that the chats with one prompt are chosen together or not at all.
 

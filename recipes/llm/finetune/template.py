@@ -23,7 +23,7 @@ import json
 import re
 from dataclasses import dataclass
 from datetime import date
-from itertools import product
+from itertools import accumulate, product
 from typing import Any, NamedTuple
 
 from .messages import REASONING_KEYS, Message
@@ -88,14 +88,9 @@ class _CallStyle:
             function = dict(call["function"])
             if self.as_json:
                 function["arguments"] = json.dumps(function["arguments"], ensure_ascii=False)
-            if self.flat:
-                calls.append(call | function)
-            else:
-                calls.append(call | {"function": function})
-        content = message["content"] or ""
-        if self.no_content and not content:
-            return {**message, "tool_calls": calls, "content": None}
-        return {**message, "tool_calls": calls, "content": content}
+            calls.append(call | (function if self.flat else {"function": function}))
+        empty = None if self.no_content else ""
+        return {**message, "tool_calls": calls, "content": message["content"] or empty}
 
 
 class Template:
@@ -141,14 +136,8 @@ class Template:
         parts = re.split(f"[{_OPEN}{_CLOSE}]", self._apply(self._marked, messages, tools, False).replace(GUARD, ""))
         if "".join(parts) != text:  # the template has worked on the marked text
             return []
-        spans = []
-        position = 0
-        for k, part in enumerate(parts):
-            is_between_markers = k % 2 == 1
-            if is_between_markers:
-                spans.append(Span(position, position + len(part)))
-            position += len(part)
-        return spans
+        borders = list(accumulate(map(len, parts)))  # every second part lies between markers
+        return list(map(Span, borders[::2], borders[1::2]))
 
     def _apply(self, source: str, messages: list[Message], tools: list[Any] | None, prompt: bool) -> str:
         shaped = [self._shaped(message) for message in messages]
