@@ -291,7 +291,9 @@ def test_chats_that_are_cut_or_left_out_are_named() -> None:
     with pytest.warns(UserWarning, match=r"^1 chat") as warned:
         examples = tokenize([(place, Chat(chat)) for place, chat in chats.items()], model(), 24, "")
     assert [str(w.message)[-1] for w in warned] == ["a", "b", "c", "d"]
-    assert examples.targets.tolist() == [5, 2] == [int((examples[k][1] != IGNORED).sum()) for k in range(2)]
+    assert (
+        examples.targets.tolist() == [5, 2] == [int((shifted(*examples.row(k))[1] != IGNORED).sum()) for k in range(2)]
+    )
     with pytest.raises(ValueError, match=r"^file: has nothing to train on; 1 chat.*--data.context"):
         tokenize([("b", Chat(chats["b"]))], model(), 24, "file")
 
