@@ -124,7 +124,7 @@ def test_splits_come_from_folders_or_from_each_class(tmp_path: Path) -> None:
         ({"pets/a": 2, "pets/b": 2}, {}, "only one class, 'pets'.*or name .*pets$"),
         ({"set/train/a": 2, "set/val/a": 2}, {}, "'set' holds the classes"),
         ({"val/a": 1, "val/b": 1}, {}, "no images for training"),
-        ({"a": 2, "b": 2}, {"classes": ["a", "c"]}, "does not list the folder 'b'"),
+        ({"a": 2, "b": 2}, {"classes": ["a", "c"]}, "does not list 'b'"),
     ],
 )
 def test_a_folder_that_cannot_be_used_is_refused(tmp_path: Path, counts: dict, options: dict, said: str) -> None:
