@@ -130,6 +130,15 @@ def test_classes_that_cannot_be_meant_are_refused() -> None:
 
 
 @pytest.mark.slow
+def test_a_column_of_rare_labels_is_used_once_it_is_named() -> None:
+    Path("a.csv").write_text("text,label\n" + "".join(f"item {k},code{k}\n" for k in range(30)))
+    model = TextClassifier.without_weights(save_bert())
+    with pytest.raises(ValueError, match=r"--data\.columns"):
+        LabeledTexts("a.csv").preview(model)
+    assert "code29" in LabeledTexts("a.csv", columns=["text", "label"]).preview(model)
+
+
+@pytest.mark.slow
 def test_the_preview_counts_classes_and_keeps_a_rare_one_for_training() -> None:
     table = [*save_rows("a.jsonl", ["cat", "dog"]), {"text": "moo " * 20, "label": "cow"}, {"text": "1", "label": ""}]
     Path("a.jsonl").write_text("\n".join(map(json.dumps, table)))

@@ -228,10 +228,11 @@ class LabeledTexts(TextData):
         given = None if self._given is None else spelled(self._given, counts)
         self.found = {*counts, *(given or ())}
         declared = self._as_declared()
-        shared = gather(self.trainer, (list(train), list(val), [], given, not self._documents))
-        ranks = [RankClasses(*rank) for rank in shared]
+        of_rank = list(train), list(val), [], given, not self._documents
+        ranks = [RankClasses(*rank) for rank in gather(self.trainer, of_rank)]
         are_free = trains and given is None and not declared and any(rank.has_cells for rank in ranks)
-        if are_free and self.columns.names is None and len(counts) > max(20, counts.total() / 2):
+        are_distinct = len(counts) > max(20, counts.total() / 2)
+        if are_free and are_distinct and self.columns.names is None:
             advice = "name the columns with --data.columns '[TEXT,LABEL]'"
             raise InputError(f"{len(counts):,} classes in {counts.total():,} examples may be no labels; {advice}")
         self.classes, notes = agree(ranks, trains, declared)
@@ -239,7 +240,8 @@ class LabeledTexts(TextData):
             raise InputError(
                 f"found only one class, {min(counts)!r}: add examples of others, or list all in --data.classes"
             )
-        if are_free and (single := [name for name in self.classes if counts[name] == 1 and name not in stored]):
+        single = [name for name in self.classes if counts[name] == 1 and name not in stored]
+        if are_free and single and not are_distinct:  # --data.columns has decided about a column of rare labels
             advice = f"to skip them, pass {option('ignore_labels', single)}; if they are classes, {as_classes(counts)}"
             raise InputError(f"the label(s) {listed(map(repr, single))} have only one example, as typos do; {advice}")
         for note in notes:

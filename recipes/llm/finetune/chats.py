@@ -78,9 +78,7 @@ class ChatTokens:
 
     def template_for(self, chat: Chat) -> Template:
         """Return the template that writes a chat."""
-        if chat.tools:
-            return self.tool_template
-        return self.template
+        return self.tool_template if chat.tools else self.template
 
     def drafts(self, chat: Chat) -> list[Draft]:
         """Return the text of each example of a chat; most chats have one.
