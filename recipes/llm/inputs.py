@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -44,15 +44,8 @@ class _InputColumns(Columns):
         raise NotImplementedError
 
     @override
-    def is_row(self, names: Iterable[str]) -> bool:
-        return bool(self.fit(names))
-
-    @override
-    def lacking(self, names: Iterable[str]) -> str:
-        if self.names is not None:
-            return super().lacking(names)
-        found = ", ".join(repr(name[:30]) for name in list(names)[:8])
-        return f"the columns are {found}; expected {self.usual}; name yours with --data.columns '[NAME]'"
+    def advice(self, names: Sequence[str]) -> str:
+        return f"expected {self.usual}; name yours with --data.columns '[NAME]'"
 
     @override
     def record(self, row: Any) -> Any:
@@ -120,7 +113,7 @@ class _FileInputs(Inputs):
         super().__init__()
         self._paths = files.as_list(path)
         self._files = [file for each in self._paths for file in files.find(each, "--data.path")]
-        self.columns = self._kind_of_columns(None if columns is None else [str(name) for name in columns])
+        self.columns = self._kind_of_columns(columns)
         self.context = None if context is None else check_int(type(self).__name__, "context", context, 2)
         self.batch_size = check_int(type(self).__name__, "batch_size", batch_size, 1)
         self.encoding = codec_name(encoding)

@@ -25,8 +25,9 @@ from lightning_dopt.tools import check_float, check_int
 
 from .._common import resuming
 from .._common.account import Account, refuse_doubts
+from .._common.classes import RankClasses, agree, shares_differ
 from .._common.classifier import build_network, has_all, stored_classes
-from .._common.continuing import continuing, loader_class, skipping_trained
+from .._common.continuing import SkippingTrained, continuing, loader_class
 from .._common.data_sets import hub
 from .._common.data_sets.choice import Wanted
 from .._common.data_sharing import (
@@ -45,7 +46,6 @@ from .._common.loading import default_workers, start_method
 from .._common.splits import NO_TEST_SPLIT, split_of
 from .._common.wording import listed
 from . import folders, holdout, network, reading, shard_index, shards, sources
-from .classes import RankClasses, agree, shares_differ
 from .folders import Folder
 from .images import PackedImages, Picture, counts_of, has_label, select
 from .loading import LabeledImages, SeekingLoader
@@ -149,6 +149,7 @@ class PictureFolder(DividedData):
         self._is_packed = False
         self.labels, self.split_by = labels, split_by
         self.columns = columns and [str(column) for column in columns]
+        self.has_given_classes = classes is not None
         self._typed_classes = classes
         self._given = None if classes is None else spelled(classes, ())
         self._given_bits = bits
@@ -168,17 +169,10 @@ class PictureFolder(DividedData):
         self._stored: list[str] = []
         """The classes of the run that this fit continues, or of the export that is evaluated."""
 
-    @property
-    def has_given_classes(self) -> bool:
-        """Whether the option ``classes`` is set."""
-        return self._given is not None
-
     def setup(self, stage: str) -> None:
         """Find the images, and agree with the other ranks on the classes and on who reads what. Collective."""
-        if self._given is None and not can_compare(self.trainer):
-            raise InputError(
-                "the machines of an elastic run cannot compare their folders: set --data.classes '[a, b, ...]'"
-            )
+        if self._given is None:
+            self._require_comparable("folders", "--data.classes '[a, b, ...]'")
         self._look_at_run(stage)
         self._stored = stored_classes(self, stage) if stage == "fit" else self._classes_of_model()
         folder = self._find(stage)
@@ -222,10 +216,8 @@ class PictureFolder(DividedData):
         gray = all(rank[1] for rank in ranks) and can_compare(self.trainer)
         self.channels = self._given_channels or (1 if gray else 3)
         self.bits = self._given_bits or max(rank[2] or 0 for rank in ranks) or reading.FULL_BITS
-        if folder.bits and not self._given_bits and not can_compare(self.trainer):
-            raise InputError(
-                f"the machines of an elastic run cannot compare their images: set --data.bits {folder.bits}"
-            )
+        if folder.bits and not self._given_bits:
+            self._require_comparable("images", f"--data.bits {folder.bits}")
         needed = {"validate": "val", "test": "test"}.get(stage)
         if needed is not None and not self._shares[needed].total:
             raise InputError(f"--data.path {self.path}: no images to {stage} on: put some into {needed}/CLASS/")
@@ -235,7 +227,11 @@ class PictureFolder(DividedData):
         self._found = set(chain.from_iterable(gather(self.trainer, sorted(folder.labels()))))
         if self._typed_classes is not None:
             self._given = spelled(self._typed_classes, self._found)
-        own = RankClasses.of(self.splits, self._given, by_folders=folder.classes_from is None)
+        train, val, test = (list(counts_of(self.splits[name])) for name in ("train", "val", "test"))
+        own = RankClasses(train, val, test, self._given, has_cells=folder.classes_from is not None)
+        if not own.has_cells and len(own.labels) == 1:
+            paths = (picture.name.split("/") for picture in chain.from_iterable(self.splits.values()))
+            own = own._replace(inner=sorted({path[1] for path in paths if len(path) > 2}))
         ranks, orders = zip(*gather(self.trainer, (tuple(own), folder.declared)), strict=True)
         declared = as_declared(self._found, common_order(orders), self.ignore_labels)
         self.classes, notes = agree([RankClasses(*rank) for rank in ranks], stage == "fit", declared)
@@ -404,7 +400,7 @@ class PictureFolder(DividedData):
             self.trainer.strategy, PipelineStrategy
         )
         if self._is_packed and follows_counters:
-            sampler = skipping_trained(sampler, self.trainer, self.batch_size)
+            sampler = SkippingTrained(sampler, self.trainer, self.batch_size)
             return self._loader("train", sampler, SeekingLoader, generator=torch.Generator())
         sampler = continuing(sampler, self.trainer, self.batch_size)
         return self._loader("train", sampler, loader_class(sampler))
@@ -484,7 +480,7 @@ class PictureFolder(DividedData):
         return set(self._data_sets("train"))
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Refuse to continue a run with other images. If the package or the set of machines has changed, the epoch begins again."""
+        """Refuse to continue a run with other images. After an update or an allowed change, the epoch begins again."""
         trainer = self.trainer
         assert trainer is not None
         if trainer.state.fn != "fit":
@@ -493,12 +489,11 @@ class PictureFolder(DividedData):
         if has_unseen_replicas(trainer):  # each machine chooses its own
             del now["--data.batch_size"]
         resuming.compare(trainer, state_dict.get("options", now), now, may_change=now)
-        before, present = set(state_dict.get("sites", ())), self.training_sets()
-        if not can_compare(trainer) or before == present:
+        before = set(state_dict.get("sites", ()))
+        if not can_compare(trainer) or before == self.training_sets():
             return
-        # A machine with its own images may have been added or removed.
-        if not (state_dict.get("other_rules") or before < present or present < before):
-            raise resuming.another_run(trainer, "other training images")
+        if not state_dict.get("other_rules"):
+            self._require_same_sets(before, "images")
         holds_out_the_same = state_dict.get("held_out") == self._held_out()
         self._history.change_rows(f"{trainer.ckpt_path} was trained on different images", holds_out_the_same)
 

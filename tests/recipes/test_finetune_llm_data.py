@@ -15,7 +15,7 @@ from lightning_dopt.recipes.llm.finetune import files, rows
 from lightning_dopt.recipes.llm.finetune.data import EXAMPLE
 from lightning_dopt.recipes.llm.finetune.pretrained import Tokenization
 from lightning_dopt.recipes.llm.finetune.records import Chat, Columns, Text
-from lightning_dopt.recipes.llm.finetune.stored import IGNORED
+from lightning_dopt.recipes.llm.finetune.stored import IGNORED, shifted
 
 from tests.recipes.tokenizing import tokenize
 from tests.support.tiny_lm import CHATML, TextData, tokenizer
@@ -48,7 +48,7 @@ FILES = {
     "windows.jsonl": ("\n" + PLAIN + "{}\n\n").replace("\n", "\r\n").encode("utf-8-sig"),
     "no_last_newline.jsonl": PLAIN.strip(),
     "utf16.jsonl": PLAIN.encode("utf-16"),
-    "utf16_without_mark.jsonl": PLAIN.encode("utf-16-be"),
+    "utf16_big_endian.jsonl": f"\ufeff{PLAIN}".encode("utf-16-be"),
     "a.jsonl.GZ": gzip.compress(PLAIN.encode()),
     "a.jsonl.bz2": bz2.compress(PLAIN.encode(), 1),
     "a.csv.xz": lzma.compress(CSV.encode()),
@@ -278,7 +278,7 @@ def test_packing_predicts_every_token_once(tmp_path: Path, monkeypatch: pytest.M
     made, text = tokenizer(), "One line.\n\nAnother line.\n  Indented, and the last."
     pieces = list(rows.records(write(tmp_path / "a.txt", text + "\n"), Columns(None), None))
     examples = tokenize([*pieces, ("", Text("Next"))], model(), 8, "")
-    inputs, targets = zip(*(examples[k] for k in range(len(examples))), strict=True)
+    inputs, targets = zip(*(shifted(*examples.row(k)) for k in range(len(examples))), strict=True)
     assert len(pieces) == 3
     assert {len(block) for block in inputs[:-1]} == {8}
     assert "".join(map(made.decode, inputs)) == f"{text}<|eos|>Next"
@@ -291,7 +291,9 @@ def test_chats_that_are_cut_or_left_out_are_named() -> None:
     with pytest.warns(UserWarning, match=r"^1 chat") as warned:
         examples = tokenize([(place, Chat(chat)) for place, chat in chats.items()], model(), 24, "")
     assert [str(w.message)[-1] for w in warned] == ["a", "b", "c", "d"]
-    assert examples.targets.tolist() == [5, 2] == [int((examples[k][1] != IGNORED).sum()) for k in range(2)]
+    assert (
+        examples.targets.tolist() == [5, 2] == [int((shifted(*examples.row(k))[1] != IGNORED).sum()) for k in range(2)]
+    )
     with pytest.raises(ValueError, match=r"^file: has nothing to train on; 1 chat.*--data.context"):
         tokenize([("b", Chat(chats["b"]))], model(), 24, "file")
 

@@ -29,7 +29,7 @@ from ..._common.account import Account, partitions, refuse_doubts
 from ..._common.continuing import continuing
 from ..._common.data_sets import hub
 from ..._common.data_sets.choice import Wanted
-from ..._common.data_sharing import PAD, Shares, gather, on_every_rank
+from ..._common.data_sharing import PAD, Shares, can_compare, gather, on_every_rank
 from ..._common.data_weights import DataWeights, Reader
 from ..._common.errors import InputError
 from ..._common.history import DividedData
@@ -37,14 +37,14 @@ from ..._common.resuming import another_run, compare
 from ..._common.splits import NO_TEST_SPLIT, split_of, split_of_path
 from ..._common.survey import Marks
 from ..._common.wording import listed, warn
-from . import cache, files, parallel, preferences, preview, private_data, rows, sources
+from . import cache, files, parallel, preview, private_data, rows, sources
 from .copies import Copies
 from .dataset import Split, collate
 from .division import Division
 from .examples import CausalMaker, Maker
 from .packing import Packs
 from .pretrained import Tokenization
-from .records import USUAL_IN_FEW, Columns, ColumnsError, Record
+from .records import REFUSED, Columns, ColumnsError, Record
 from .stored import Examples
 
 EXAMPLE = Path(__file__).with_name("chats.jsonl")
@@ -71,7 +71,7 @@ class TextData(DividedData):
             For a table without a header, their positions from 0.
         context: The largest number of tokens in an example; ``None`` means 1024, or the model's limit if that is lower.
         batch_size: Examples in a batch of each rank.
-        encoding: Encoding of files without a byte order mark; ``None`` means UTF-8 or UTF-16.
+        encoding: Encoding of files without a byte order mark; ``None`` means UTF-8.
         seed: Seed of the order of the examples; a private run draws them from a secret.
         same_data: In a private run, which cannot compare examples: whether ranks with equally many examples in different places
             hold the same ones. Needed only if there are such ranks.
@@ -91,6 +91,7 @@ class TextData(DividedData):
     """
 
     _kind_of_columns = Columns
+    _split: type[Split] = Split
     _content = "text and no chat"
 
     def __init__(
@@ -129,10 +130,7 @@ class TextData(DividedData):
         self._wanted = Wanted(config, split, val_split)
         self.val_fraction = check_float(name, "val_fraction", val_fraction, 0.0, 1.0, open_high=True)
         self.max_val = check_int(name, "max_val", max_val, 1)
-        column_names = None
-        if columns is not None:
-            column_names = [str(column) for column in columns]
-        self.columns = self._kind_of_columns(column_names)
+        self.columns = self._kind_of_columns(columns)
         self.context = None if context is None else check_int(name, "context", context, 2)
         self.batch_size = check_int(name, "batch_size", batch_size, 1)
         self.seed = check_int(name, "seed", seed, 0)
@@ -254,17 +252,19 @@ class TextData(DividedData):
             privacy.private_validation |= any(gather(self.trainer, not has_own_files))
         self._declare()
         self._shares = Shares(self.trainer, self.train.fingerprint, len(self._rows), at_random=True)
+        self.examples_of_all = self._shares.total
+        """The number of distinct training examples on all ranks."""
         self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
         self._shares.training()  # refuses too little data
         self._compare_ranks()
 
     def _declare(self) -> None:
         """Tell a hosted run, and the budget of a private one, which ranks have the same data."""
-        self._rows.dopt_data_id = f"{self.train.fingerprint}, packed: {self.packing and self._context}"
+        self._rows.dopt_data_id = f"{self.train.fingerprint}, packed: {self.packing and self.row_length}"
         self.val.dopt_data_id = self.val.fingerprint
 
     def _pack(self) -> None:
-        self._rows: Split | Packs = Packs(self.train, self._context) if self.packing else self.train
+        self._rows: Split | Packs = Packs(self.train, self.row_length) if self.packing else self.train
 
     def _setup_test(self, model: Tokenization) -> None:
         assert self.trainer is not None
@@ -338,21 +338,12 @@ class TextData(DividedData):
                 return set(gather(self.trainer, train.fingerprint))
         return set()
 
-    @property
-    def examples_of_all(self) -> int:
-        """After ``setup``: the number of distinct training examples on all ranks."""
-        return self._shares.total
-
-    @property
-    def row_length(self) -> int:
-        """After ``setup``: the largest number of tokens in a row of a batch."""
-        return self._context
-
     def _choose_context(self, model: Tokenization) -> None:
         limit = model.max_context
         if self.context is not None and limit is not None and self.context > limit:
             raise InputError(f"--data.context={self.context}: {model.name} takes at most {limit} tokens")
-        self._context = self.context or min(CONTEXT, limit or CONTEXT)
+        self.row_length = self.context or min(CONTEXT, limit or CONTEXT)
+        """The largest number of tokens in a row of a batch."""
 
     def _read(self, model: Tokenization) -> tuple[Split, Split]:
         self._choose_context(model)
@@ -404,23 +395,18 @@ class TextData(DividedData):
         return read
 
     def _note_columns(self, examples: Examples, present: list[str]) -> None:
-        """Take the use of columns from the stored examples, since cached files were not read. Warn of unused inputs."""
+        """Take the use of columns from the stored examples, since cached files were not read."""
         used = examples.about["used"]
-        unused = {name: name.strip().lower() for name in present if name.partition(".")[0].strip().lower() not in used}
+        unused = [name for name in present if name.partition(".")[0].strip().lower() not in used]
         self._account.note("labels", (repr(name) for name in used if name in self.columns.labels))
         self._account.note("inputs", map(repr, used))
         self._account.note("unused columns", map(repr, unused))
-        meant = self.columns.inputs if self.columns.names is None else ["context"]
-        if doubted := [repr(name) for name in unused if unused[name] in meant]:
-            warn(f"{self.path}: {listed(doubted)} is not trained on (--data.columns)")
 
     def _note_overlap(self, train: Examples, val: Examples) -> None:
-        examples = int(torch.isin(val.digests, train.digests).sum())
-        if examples:
-            self._overlap.append(f"{examples:,} example(s) for validation are also trained on")
-        documents = int(np.isin(val.documents[:, 0], train.documents[:, 0]).sum())
-        if documents:
-            self._overlap.append(f"{documents:,} document(s) for validation are also trained on")
+        hashes = {"example": (val.digests, train.digests), "document": (val.documents[:, 0], train.documents[:, 0])}
+        for kind, (held, trained) in hashes.items():
+            if count := int(np.isin(held, trained).sum()):
+                self._overlap.append(f"{count:,} {kind}(s) for validation are also trained on")
 
     def _hold_out(self, examples: Examples) -> tuple[Split, Split]:
         """Divide examples into training and validation, such that no copy of a held-out text is trained on."""
@@ -447,13 +433,10 @@ class TextData(DividedData):
     def _reading(self, chosen: list[Path]) -> list[Any]:
         """Return what decides the examples of files besides their content and the model, as JSON values."""
         cells = [self.columns.partitions.get(file) for file in chosen]
-        return [self._context, self.private, self.columns.names, self.encoding, cells]
+        return [self.row_length, self.private, self.columns.names, self.encoding, cells]
 
     def _maker(self, model: Tokenization) -> Maker:
-        return CausalMaker(model, self._context, self.private)
-
-    def _split(self, examples: Examples, indices: Tensor) -> Split:
-        return Split(examples, indices)
+        return CausalMaker(model, self.row_length, self.private)
 
     def _examples(self, chosen: list[Path], model: Tokenization, source: str, division: Division, use: str) -> Examples:
         """Tokenize the rows of files that have a use, or find them in the cache."""
@@ -495,10 +478,9 @@ class TextData(DividedData):
         for note in notes:
             warn(note)  # on every rank, since each may have its own files
         for doubt, count in examples.about["doubts"].items():
-            if doubt.startswith(preferences.MAYBE_BAD):
+            if doubt.startswith(REFUSED):
                 raise InputError(f"{source}: {count:,} row(s) {doubt}")
-            if doubt not in USUAL_IN_FEW or 2 * count > max(examples.about["used"].values(), default=0):
-                warn(f"{self.path}: {count:,} row(s) {doubt}")
+            warn(f"{self.path}: {count:,} row(s) {doubt}")
         return examples
 
     def _cache_folder(self, chosen: list[Path]) -> Path | None:
@@ -563,7 +545,7 @@ class TextData(DividedData):
             "source on the first machine": self._on_hub.get("train", local),
             "packed training rows" if self.packing else "training examples": self._shares.total,
             "validation examples": self._val_shares.total,
-            "context": self._context,
+            "context": self.row_length,
             "batch size of a rank": self.batch_size,
         }
 
@@ -631,12 +613,8 @@ class TextData(DividedData):
     def _loader(self, split: Dataset[Any], sampler: PartitionSampler) -> DataLoader:
         return DataLoader(split, self.batch_size, sampler=sampler, collate_fn=collate)
 
-    def prompts(self, count: int) -> list[list[int]]:
-        """Return beginnings of validation examples, or else of training examples: up to an answer, or a few tokens of a text."""
-        return [prompt for prompt, _ in self.prompts_with_answers(count)]
-
     def prompts_with_answers(self, count: int) -> list[tuple[list[int], list[int]]]:
-        """Return the :meth:`prompts`, each with the tokens that follow it up to the end of the answer."""
+        """Return beginnings of validation examples, or else of training examples, each with the answer or text that follows."""
         split = self.val if len(self.val) else self.train
         by_hash = split.examples.digests[split.indices].argsort()
         return [split.prompt_and_answer(index) for index in by_hash[:count].tolist()]
@@ -646,7 +624,7 @@ class TextData(DividedData):
     @override
     def state_dict(self) -> dict[str, Any]:
         """Return what a resumed run must have in common with this one."""
-        options = {"context": self._context, "batch_size": self.batch_size, "seed": self.seed}
+        options = {"context": self.row_length, "batch_size": self.batch_size, "seed": self.seed}
         if self.packing:
             options["packing"] = True
         return {"options": options, "fingerprints": self._fingerprints}
@@ -661,15 +639,18 @@ class TextData(DividedData):
         trainer = self.trainer
         if trainer is None or trainer.state.fn != "fit":
             return
-        before, now = ({"packing": False} | state["options"] for state in (state_dict, self.state_dict()))
-        compare(trainer, *({f"--data.{name}": options[name] for name in before} for options in (before, now)))
+        then, now = ({"packing": False} | state["options"] for state in (state_dict, self.state_dict()))
+        compare(trainer, *({f"--data.{name}": options[name] for name in then} for options in (then, now)))
         stored = state_dict["fingerprints"]
         changed = [replica for replica in stored if self._fingerprints.get(replica, stored[replica]) != stored[replica]]
-        if not changed:
+        before = set(stored.values())
+        if not changed and (not can_compare(trainer) or before == self.training_sets()):
             return
         # The user can restore changed files, but neither the rules of the reader nor the package's example chats.
         if not state_dict.get("other_rules") and self._paths != [str(EXAMPLE)]:
-            raise another_run(trainer, f"other training examples on rank {changed[0]}")
+            if changed:
+                raise another_run(trainer, f"other training examples on rank {changed[0]}")
+            self._require_same_sets(before, "examples")
         self._history.change_rows(f"{trainer.ckpt_path} was trained on different examples")
 
 

@@ -64,8 +64,7 @@ class Tokenization:
         import transformers
 
         check_folder(name)
-        with loading(name):
-            config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+        config = config_of(name)
         _check_causal(name, config)
         with loading(name):
             tokenizer = transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False)
@@ -122,6 +121,14 @@ class Tokenization:
         }
 
 
+def config_of(name: str) -> Any:
+    """Load the configuration of a model, without running code that comes with it."""
+    import transformers
+
+    with loading(name):
+        return transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+
+
 def _configured_stops(name: str, config: Any) -> list[int]:
     """Return the tokens at which the files of a model end a generation."""
     import transformers
@@ -130,11 +137,7 @@ def _configured_stops(name: str, config: Any) -> list[int]:
     with suppress(OSError):  # the model has no generation_config.json
         generation = transformers.GenerationConfig.from_pretrained(name)
     stops = generation.eos_token_id
-    if stops is None:
-        return []
-    if isinstance(stops, int):
-        return [stops]
-    return list(stops)
+    return [stops] if isinstance(stops, int) else list(stops or ())
 
 
 def special_ids(tokenizer: Any) -> set[int]:
@@ -183,15 +186,13 @@ def load(
     Raises:
         InputError: with the cause in one line.
     """
-    import transformers
-
     if quantize:
         require_quantization()
     check = partial(check_weights, name, ignored)
     how = f" with --model.attention={attention}" if attention else ""
     with loading(name, how), causal_lm.bars_on_terminals_only():
         model = causal_lm.load(name, lora, dtype, attention=attention, check=check, quantize=quantize, **adapters)
-        stored = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+    stored = config_of(name)
     # Some classes skip the other parts of their model by design, and report nothing.
     files_have_other_parts = stored.get_text_config() is not stored
     model_has_only_text = model.config.get_text_config() is model.config
@@ -216,10 +217,7 @@ def require_quantization() -> None:
 
 def is_quantized(name: str) -> bool:
     """Check for a model that was saved with quantized weights."""
-    import transformers
-
-    with loading(name):
-        config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+    config = config_of(name)
     return any(getattr(each, "quantization_config", None) for each in (config, config.get_text_config()))
 
 
@@ -238,12 +236,10 @@ def check_folder(name: str) -> None:
     if is_local and not os.path.isdir(name):
         raise InputError(f"--model.name={name}: no such folder")
     if os.path.isdir(name) and not os.path.exists(f"{name}/config.json"):
+        cause = f"--model.name={name}: the folder has no config.json"
         if os.path.exists(f"{name}/adapter_config.json"):
-            raise InputError(
-                f"--model.name={name}: the folder has no config.json; it has a LoRA adapter: merge it into its model with "
-                f"`dopt export --merge {name} FOLDER`"
-            )
-        raise InputError(f"--model.name={name}: the folder has no config.json")
+            cause += f"; it has a LoRA adapter: merge it into its model with `dopt export --merge {name} FOLDER`"
+        raise InputError(cause)
     if os.path.isdir(name):
         read_config(name)  # transformers fails with errors of many classes if it is damaged
 

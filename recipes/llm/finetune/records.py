@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -12,9 +11,9 @@ from typing import Any
 from lightning_dopt.errors import RefusalError
 
 from ..._common.errors import InputError
+from ..._common.wording import option
 from . import preferences
 from .messages import (
-    AS_JSON,
     Message,
     as_chat,
     as_list,
@@ -68,19 +67,12 @@ _TEXTS = ("text", "content", "document", "body")
 _SYSTEMS = ("system", "system_prompt", "system_message")
 _HISTORIES = ("history", "chat_history")
 _TOOLS = ("tools", "functions")
-_PYTHON_LIST = re.compile(r"\[\{?'.*\]|\{'.*\}", re.DOTALL)
-_PRINTED = (
-    f"have an answer that looks like a list or a dictionary of Python; if pandas has turned it into text, {AS_JSON}"
-)
-_AS_JSON = (
-    "have an answer that is trained on as the JSON of messages; if that is not meant, write the prompt as messages, too"
-)
-_REPEATS = "have an answer that begins with its prompt; if the column has whole texts, pass only it in --data.columns"
 _ASKS_AGAIN = (
     "have a question after their prompt; if the answers are whole chats, pass only their column in --data.columns"
 )
-USUAL_IN_FEW = (_PRINTED, _AS_JSON, _REPEATS)
-"""Doubts that count only if they concern most rows."""
+_TWO_ANSWERS = "have different answers in"
+REFUSED = (preferences.MAYBE_BAD, _TWO_ANSWERS)
+"""The beginnings of the doubts that stop a run."""
 
 
 class ColumnsError(InputError):
@@ -97,17 +89,15 @@ class Columns:
         InputError: another number of names.
     """
 
-    inputs: tuple[str, ...] = (*_CHATS, *_PROMPTS, *_ANSWERS, *_SYSTEMS, *_HISTORIES, "context", "passage", "reasoning")
-    """The names of columns that may be meant for training, so that it is worth a warning if they are unused."""
     labels: Sequence[str] = ()
     """The names that a column of labels may have."""
     reads_documents = True
     """Whether a text file may be one document, and not only a table."""
 
-    def __init__(self, names: Sequence[str] | None) -> None:
+    def __init__(self, names: Sequence[str | int] | None) -> None:
         if names is not None and len(names) not in (1, 2):
             raise InputError(f"--data.columns={list(names)}: must be [TEXT], [CHAT] or [PROMPT,ANSWER]")
-        self.names = None if names is None else [normalized(name) for name in names]
+        self.names = None if names is None else [normalized(str(name)) for name in names]
         self.partitions: dict[Path, dict[str, str]] = {}
         """The cells that all rows of a file have by its folders."""
         self.used: Counter[str] = Counter()
@@ -139,12 +129,8 @@ class Columns:
             return [text]
         return []
 
-    def is_row(self, names: Iterable[str]) -> bool:
-        """Check that an object of JSON with these keys is a row, and no wrapper around rows."""
-        return bool(Columns(None).fit(names))
-
-    def describe(self, metadata: Mapping[bytes, bytes]) -> None:
-        """Take note of what the schema of a parquet or Arrow file says of its columns."""
+    def describe(self, file: Path) -> None:
+        """Take note of what a file says of its columns, before its rows are read."""
 
     def wanted(self, names: Sequence[str]) -> list[str]:
         """Return all columns that a row with these may use."""
@@ -156,13 +142,15 @@ class Columns:
         found = ", ".join(repr(name[:30]) for name in names[:8])
         if self.names is not None:
             return f"--data.columns names {', '.join(map(repr, self.names))}, but the columns are {found}"
+        return f"the columns are {found}; {self.advice(names)}"
+
+    def advice(self, names: Sequence[str]) -> str:
+        """Say what to do if none of these columns has a usual name."""
         if preferences.has_pairs(names):
             prompt = _first_in((*_PROMPTS, *_CHATS, *_TEXTS), set(map(normalized, names)))
-            return f"the columns are {found}; {preferences.advice_for_pairs(names, prompt)}"
-        return (
-            f"the columns are {found}; expected 'messages', 'prompt' and 'completion', or 'text'; name yours with "
-            "--data.columns '[PROMPT,ANSWER]' or '[TEXT]'"
-        )
+            return preferences.advice_for_pairs(names, prompt)
+        usual = "'messages', 'prompt' and 'completion', or 'text'"
+        return f"expected {usual}; name yours with --data.columns '[PROMPT,ANSWER]' or '[TEXT]'"
 
     def record(self, row: Any) -> Record | None:
         """Convert a row; ``None`` if it is empty, or if it rejects its own answer.
@@ -219,6 +207,10 @@ class Columns:
         return _whole_chat(cells, messages)
 
     def _pair(self, cells: _Cells, value: Any, prompt: str, answer: str) -> list[Message]:
+        for other in _ANSWERS if self.names is None else ():
+            if other in cells.left and cells.left[other] != cells.left.get(answer):
+                advice = f"choose one, as with {option('columns', [prompt, other])}"
+                self.doubts[f"{_TWO_ANSWERS} {answer!r} and {other!r}; {advice}"] += 1
         if earlier := as_chat(value):
             return self._answered(earlier, cells.take(answer), answer, listed=True)
         more: list[str] = []
@@ -252,15 +244,7 @@ class Columns:
             if prompt[-1]["role"] == "user" and messages[0]["role"] in ("user", "system"):
                 self.doubts[_ASKS_AGAIN] += 1
             return _context(prompt) + messages
-        text = as_text(value, repr(column))
-        question = prompt[-1]["content"].strip()
-        if messages:
-            self.doubts[_AS_JSON] += 1
-        elif _PYTHON_LIST.fullmatch(text.strip()):
-            self.doubts[_PRINTED] += 1
-        elif question and text.lstrip().startswith(question) and text.strip() != question:
-            self.doubts[_REPEATS] += 1
-        return [*_context(prompt), {"role": "assistant", "content": text}]
+        return [*_context(prompt), {"role": "assistant", "content": as_text(value, repr(column))}]
 
 
 class _Cells:
