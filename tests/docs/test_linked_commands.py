@@ -49,11 +49,8 @@ NOT_HERE = {
     r".venv\Scripts\activate": "needs Windows",
     "Set-ExecutionPolicy -Scope Process RemoteSigned": "needs PowerShell",
     "srun python train.py": "needs SLURM; tests/strategies/test_launch.py starts ranks with its variables",
-    "sysctl -w net.ipv4.ip_forward=1": "needs root on the machines of a ring",
-    "ip route add NETWORK via NEIGHBOR": "needs root on the machines of a ring",
-    "python -I": "is an example of a command, and no step to take",
     "dopt data -c llm/finetune --data.path HuggingFaceTB/smoltalk --data.config everyday-conversations "
-    "--data.split 'train[:200]' --data.val_split test": "needs the hub's data sets, and the page says so",
+    "--data.split 'train[:200]' --data.val_split test": "needs the hub's data sets",
     "dopt fit -c vision/finetune --data.path OWNER/NAME": "needs the hub's data sets",
     "dopt fit -c vision/finetune --data.path shards": "needs shards; tests/recipes trains on each format",
     "dopt fit -c vision/finetune --data.path 'data/train-*.parquet'": "needs shards too",
