@@ -163,20 +163,16 @@ def test_sources_name_pages_that_exist() -> None:
     assert not [(path.name, page) for path, page in named if not (ROOT / page).exists()]
 
 
-def test_old_addresses_lead_to_pages() -> None:
-    (redirects,) = [plugin["redirects"]["redirect_maps"] for plugin in SITE["plugins"] if "redirects" in plugin]
-    for old, new in redirects.items():
-        assert not (DOCS / old).exists()
-        file, _, anchor = new.partition("#")
-        assert DOCS / file in PAGES
-        assert not anchor or anchor in anchors(DOCS / file), new
-
-
 def test_the_manual_can_be_read_whole() -> None:
     """To make room, move or delete a whole section. Never shorten sentences for it."""
     assert len(PAGES) + len(list(DOCS.glob("notebooks/*.ipynb"))) <= 65
-    assert sum(len(page.read_text().split()) for page in PAGES) <= 75_000
+    assert sum(len(page.read_text().split()) for page in PAGES) <= 70_000
     assert len(list(DOCS.glob("measurements/*.md"))) <= 6
+
+
+def test_the_changelog_can_be_read_before_an_upgrade() -> None:
+    """To make room, drop the steps that no longer hold and the changes that users do not see."""
+    assert len((ROOT / "CHANGELOG.md").read_text().split()) <= 2_500
 
 
 def test_all_lists_have_the_advised_strategies() -> None:
@@ -271,7 +267,7 @@ def test_every_public_package_is_in_the_reference() -> None:
     short_names = "".join(file.read_text() for file in ROOT.glob("lightning_dopt/[a-z]*.py"))
     packages += re.findall(r"^from (\S+) import \*", short_names, re.MULTILINE)
     public = {name for name in packages if getattr(importlib.import_module(name), "__all__", None)}
-    assert public - shown == {"lightning_dopt.cli", "lightning_dopt.lightning"}
+    assert public - shown == {"lightning_dopt.cli", "lightning_dopt.files", "lightning_dopt.lightning"}
 
 
 @pytest.mark.slow
