@@ -52,18 +52,18 @@ EXTENSIONS = {
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
 CEILINGS = {
-    "core": 43_669,
-    "hosted runs": 16_632,
-    "tools": 12_606,
-    "split models": 10_702,
-    "command": 9_970,
-    "other research": 8_454,
+    "core": 43_624,
+    "hosted runs": 16_515,
+    "tools": 12_605,
+    "split models": 10_624,
+    "command": 9_850,
+    "other research": 8_413,
     "other loops": 2_940,
-    "migrations": 738,
+    "migrations": 739,
     "lists of names": 464,
 }
 """The most lines of code in each part; docstrings and comments are free. To raise one, lower another."""
-ALL_LINES = 106_175
+ALL_LINES = 105_774
 """The most that all ceilings may add up to."""
 CORE_CALLBACKS = {("callbacks", f"low_rank{part}") for part in ("", "_checks", "_files", "_start")}
 _FAMILIES = "asynchronous bilevel elastic hosted local_learning pipeline sequence_parallel sharded zeroth_order"
