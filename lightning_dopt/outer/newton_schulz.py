@@ -77,7 +77,7 @@ def make_each_isotropic(stack: Tensor, share: float | Tensor = 1.0, project: boo
         make_isotropic(stack.unbind(), share.unbind() if isinstance(share, Tensor) else share, project)
         return
     for blocks in _blocks(_tall(stack.flatten(2))):
-        batch = blocks.flatten(0, 1).unflatten(0, blocks.shape[:2])  # copies once, if each product would have to
+        batch = blocks.flatten(0, 1).view(blocks.shape)  # copies once, if each product would have to
         product = matmul(batch, _factors(matmul(batch.mT, batch), share, project))
         blocks.sign_().abs_().mul_(product)  # keeps the zeros of pruned weights
 
@@ -92,7 +92,7 @@ def _blocks(talls: Tensor) -> list[Tensor]:
     width, wider = divmod(side, max(1, side // BLOCK))
     columns = wider * (width + 1)
     parts = {width + 1: talls[..., :columns], width: talls[..., columns:]}
-    return [part.unflatten(-1, (-1, size)).transpose(-3, -2) for size, part in parts.items() if part.numel()]
+    return [torch.unflatten(part, -1, (-1, size)).transpose(-3, -2) for size, part in parts.items() if part.numel()]
 
 
 def _gram_shape(side: int) -> torch.Size:

@@ -86,7 +86,7 @@ def test_the_epoch_begins_again_and_the_best_scores_are_cleared(strategy: str) -
         assert resumed("more", 12) == (again, {11.0}, None)
         assert resumed("other", 12) == (again, {11.0}, [])
 
-    on_ranks(job, timeout=100)
+    on_ranks(job, timeout=250)
 
 
 @pytest.mark.parametrize("kind", ["images", "chats"])

@@ -99,7 +99,7 @@ def test_text_files_may_have_any_ending(capsys):
 def test_an_unrelated_table_next_to_the_training_file_is_skipped(recipe, capsys):
     line = f"data {job(recipe)} --data.path set --data.val_fraction 0"
     Path("set").mkdir()
-    Path("set/train.csv").write_text("text,label\nmeow,cat\nmoo,cow\n")
+    Path("set/train.csv").write_text("text,label\nmeow,cat\nmoo,cow\npurr,cat\nlow,cow\n")
     Path("set/prices.csv").write_text("id,price\n1,2\n")
     Path("set/stats.json").write_text('{"rows": 2}')
     dopt(line)
