@@ -48,7 +48,7 @@ def table() -> tables.Table:
         found = [scores(width, block) for block in (*BLOCKS, width)]
         rows.append([width, *(f"{each['loss']:.3f} ({each['seconds'] / found[-1]['seconds']:.2f})" for each in found)])
     head = ["width of the model", *(f"blocks of {block}" for block in BLOCKS), "whole matrices"]
-    spread = "one seed; in brackets is the CPU time of the run as a share of that with whole matrices"
+    spread = "one seed; in brackets is the CPU time as a share of that with whole matrices, on a busy machine"
     return tables.Table(head, rows, "python -m benchmarks.fine_tuning.blocks", SIMULATED, spread)
 
 
