@@ -33,12 +33,12 @@ def test_machines_wait_out_a_reboot_that_is_shorter_than_a_return():
 
 @slow
 @pytest.mark.parametrize(("guests", "method"), [(4, "slow_link"), (11, "slow_link"), (4, "pooled")])
-def test_all_return_as_a_mean_so_that_a_guest_reads_at_most_one_other_model(guests, method, monkeypatch):
+def test_all_return_together_and_a_guest_reads_their_mean_unless_they_are_two(guests, method, monkeypatch):
     readers = Counter()
     download = returns.Returns._download
 
     def counted(self, terms, fragment):
-        readers[self.member.number] += len(terms)
+        readers[self.member.number, self.record.step] += len(terms)
         return download(self, terms, fragment)
 
     monkeypatch.setattr(returns.Returns, "_download", counted)
@@ -46,8 +46,11 @@ def test_all_return_as_a_mean_so_that_a_guest_reads_at_most_one_other_model(gues
     run = Simulation(replace(LONG_OUTAGE, guests=(Guest(),) * guests, method=method, weights=weights))
     merged = [len(record.merged) for record in run.records if record.merged]
     assert sum(merged) == guests
-    assert len(merged) <= 2  # uploads may end on both sides of a record
-    assert all(files <= 4 for number, files in readers.items() if number)
+    assert len(merged) <= 3  # a few uploads may end before most others, and a few after them
+    summed = {record.step for record in run.records if record.sums_returns}
+    assert summed >= {record.step for record in run.records if len(record.merged) > 2}
+    assert summed
+    assert all(files <= (0 if step in summed else 2 * 4) for (number, step), files in readers.items() if number)
     assert not list(run.faults())
 
 
