@@ -19,7 +19,7 @@ Modules, by their job:
 * **Gradients** run through ``gradient_half`` and ``gradient_runner``. ``bucket_order``, ``unreached`` and ``hops`` decide when
   a bucket moves, ``convoy`` joins small ones, and ``alarm`` spares the flags.
 * **A message** passes ``channel``, ``exchange``, ``encoder``, ``transfers``, ``received`` and ``weighted``, and is a ``flight``
-  meanwhile, perhaps on a ``side_stream``. ``phased``, ``by_neighbor``, ``rounded``, ``sites`` and ``shared_factors`` are other
+  meanwhile, perhaps on a ``side_stream``. ``phased``, ``by_neighbor``, ``rounded``, ``two_levels`` and ``shared_factors`` are other
   kinds of channels.
 * **Outer steps** move an anchor in ``outer_step``, and a replica in ``own_steps`` and ``replica_step``. ``traits`` has the facts
   that they need, ``inner_steps`` lengthens the steps of Adam, and ``variates`` corrects for different data.

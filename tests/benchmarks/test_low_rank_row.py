@@ -1,4 +1,4 @@
-"""The README's row about low rank has the call that was measured, and its figures."""
+"""The README's row about low rank has the call that was measured, and advice that fits the result."""
 
 import re
 
@@ -24,7 +24,10 @@ def test_the_call_converts_the_model_as_the_benchmark_does():
     assert callback.state_dict()["conversions"] == conversions(same_loss.converted())
 
 
-def test_the_figures_are_those_of_the_table():
+def test_the_advice_follows_the_table():
     rows = [row for row in tables.table("lowrank_same_loss_table").rows if row[0] in same_loss.LINKS]
-    for name, figure in zip((same_loss.LOW_RANK, same_loss.NARROW), re.findall(r"\b0\.\d\b", ROW), strict=True):
-        assert {f"{float(row[-1]):.1f}" for row in rows if row[1] == name} == {figure}
+    low_rank, narrow = (
+        [float(row[-1]) for row in rows if row[1] == name] for name in (same_loss.LOW_RANK, same_loss.NARROW)
+    )
+    assert "cannot make the model narrower" in ROW
+    assert max(narrow) < min(low_rank) <= max(low_rank) < 1

@@ -27,9 +27,9 @@ class SiteLoop(Loop, Protocol):
 
 @dataclass
 class LengthNotice:
-    """Says what an epoch is and how many steps the run has: at the start, for a further machine, and once that is known."""
+    """Says what an epoch is and how many steps the run has: at the start, for other machines or data, and once that is known."""
 
-    _said: tuple[int, bool] | None = None
+    _said: tuple[int, bool, bool] | None = None
 
     def update(self, calendar: Calendar, own: LoopReport) -> None:
         """Print a line if there is news."""
@@ -40,7 +40,7 @@ class LengthNotice:
                 f"This machine trains with {own.limits}, but the run ends with {calendar.script.limits}, so their schedules "
                 "may differ; give all machines the same limits"
             )
-        news = len(calendar.readers), math.isinf(calendar.last_step())
+        news = len(calendar.readers), len(calendar.read) > 1, math.isinf(calendar.last_step())
         if news != self._said:
             self._said = news
             machines = sum(reader.is_present for reader in calendar.readers.values())
