@@ -1,7 +1,7 @@
 """``python -m benchmarks.stopwatch [JOB ...]``: time whole fits on two machines of one core, behind limited links.
 
-It needs two idle cores and what ``dopt slow`` needs. Fits that ``docs/_data/results/stopwatch.json`` holds are not repeated, so
-it continues after an interruption. ``DOPT_BENCHMARK_DATA`` names the folder of the data.
+It takes several hours, and needs two idle cores and what ``dopt slow`` needs. Fits that ``docs/_data/results/stopwatch.json``
+holds are not repeated, so it continues after an interruption. ``DOPT_BENCHMARK_DATA`` names the folder of the data.
 """
 
 from __future__ import annotations
@@ -55,6 +55,7 @@ def main() -> None:
             if fit.result is None:
                 whole_runs.keep(cells.RESULTS, {fit.key: measure(fit)})
                 print(f"{fit.key}: {fit.result}", flush=True)
+        print(report.times(job).markdown())
     report.figure().savefig(report.IMAGE, dpi=130)
     tables.write()
 

@@ -70,16 +70,17 @@ def _images() -> models.Data:
 
 
 JOBS = {
-    "resnet": Job("ResNet-18 on CIFAR-10", functools.partial(WholeResNet, 80), _images, 1e-3),
+    "resnet": Job("ResNet-18 on CIFAR-10", functools.partial(WholeResNet, 48), _images, 1e-3),
     "minilm": Job(
         "MiniLM-L6 on TREC",
         functools.partial(models.WholeClassifier, "trec", MINILM),
         functools.partial(models.questions, "trec", MINILM),
         5e-5,
+        batch_size=32,
         batches=32,
     ),
     "llama": Job(
-        "a new Llama on Shakespeare", functools.partial(models.llama, 384), models.letters, 1e-3, 160, batches=100
+        "a new Llama on Shakespeare", functools.partial(models.llama, 384), models.letters, 1e-3, 104, batches=100
     ),
-    QUICK: Job("the ResNet with quick steps", functools.partial(WholeResNet, 48), _images, 1e-3),
+    QUICK: Job("the ResNet with quick steps", functools.partial(WholeResNet, 32), _images, 1e-3),
 }

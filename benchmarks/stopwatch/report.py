@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Iterable
 from statistics import median
 from typing import Any
 
@@ -28,8 +28,9 @@ def _text(job: str, method: Method, link: Link) -> str:
     return f"{seconds:.0f} s ({loss:.2f}, {accuracy:.0f} %)"
 
 
-def _seeds(job: str, method: Method = OURS) -> int:
-    return len(cells.results(job, method, SLOW))
+def _spread(jobs: Iterable[str]) -> str:
+    seeds = max(len(cells.results(job, OURS, SLOW)) for job in jobs)
+    return f"medians of up to {seeds} seeds" if seeds > 1 else "one run each"
 
 
 def _compared(job: str) -> dict[str, Method]:
@@ -44,7 +45,7 @@ def headline() -> tables.Table:
     """The three jobs on one machine, and on two behind the slow link."""
     rows = [[title, *(_text(job, _compared(job)[title], SLOW) for job in MAIN_JOBS)] for title in _compared(QUICK)]
     columns = [str(SLOW), *(JOBS[job].title for job in MAIN_JOBS)]
-    return tables.Table(columns, rows, COMMAND, HARDWARE, "medians of up to three seeds")
+    return tables.Table(columns, rows, COMMAND, HARDWARE, _spread(MAIN_JOBS))
 
 
 def ratios() -> tables.Table:
@@ -59,14 +60,14 @@ def ratios() -> tables.Table:
             cells.ratio(job, "loss", OURS, Method(ALONE)),
         ]
         texts = [_MISSING if figure is None else f"{figure:.2f}" for figure in figures]
-        rows.append([JOBS[job].title, _seeds(job), f"{step:.2f} s", *texts])
-    columns = ["job", "seeds", "a step computes for", "speed against one machine", "speed against the hook"]
+        rows.append([JOBS[job].title, f"{step:.2f} s", *texts])
+    columns = ["job", "a step computes for", "speed against one machine", "speed against the hook"]
     columns += ["time against the limit", "loss against one machine"]
-    return tables.Table(columns, rows, COMMAND, HARDWARE, "medians over the seeds that both sides have")
+    return tables.Table(columns, rows, COMMAND, HARDWARE, _spread(JOBS))
 
 
 def times(job: str) -> tables.Table:
-    """The seconds, the held-out loss and the accuracy of each method that has run, on each link."""
+    """The seconds, the held-out loss and the accuracy of each method on each link."""
     ddp, hook = cells.best(job, DDP), cells.best(job, HOOK)
     methods = {
         "one machine": Method(ALONE),
@@ -78,15 +79,8 @@ def times(job: str) -> tables.Table:
     }
     rows = [[title, *(_text(job, method, link) for link in LINKS)] for title, method in methods.items()]
     ranks = " and ".join(str(method.setting) for method in cells.tried(job, HOOK))
-    spread = f"medians of up to {_seeds(job)} seeds" if _seeds(job) > 1 else "one seed"
-    measured = [row for row in rows if set(row[1:]) != {_MISSING}]
     columns = [JOBS[job].title, *map(str, LINKS)]
-    return tables.Table(columns, measured, f"{COMMAND} {job}", HARDWARE, f"{spread}; the hook tried rank {ranks}")
-
-
-resnet = partial(times, "resnet")
-minilm = partial(times, "minilm")
-llama = partial(times, "llama")
+    return tables.Table(columns, rows, f"{COMMAND} {job}", HARDWARE, f"{_spread([job])}; the hook tried rank {ranks}")
 
 
 def figure() -> Any:
