@@ -43,6 +43,9 @@ class Notes:
 
     def clear(self) -> None:
         """Delete the notes that this rank has left in an earlier fit."""
+        # Each request takes a round trip, and a new store has no notes.
+        if not self.count():
+            return
         for kind in ("failed", "waiting", "resting"):
             self._store.delete_key(f"dopt/{kind}/{self._rank}")
         self._store.delete_key(_SILENT)

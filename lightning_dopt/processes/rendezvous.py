@@ -203,6 +203,8 @@ class _NetworkCheck:
         self.place = place
         os.environ["MASTER_ADDR"] = place.address
         os.environ["MASTER_PORT"] = str(place.port)
+        if place.rank > 0:
+            _wait_for_store(place, timeout)
         self.store, _, _ = next(rendezvous("env://", place.rank, place.size, timeout=timeout))
         # The store of torchrun's agent still has the keys of earlier starts.
         self._start = (self.store.add("dopt/arrivals", 1) - 1) // place.size
@@ -274,6 +276,15 @@ class _NetworkCheck:
             self.store.set(keys[self.place.rank], "")
             if self.place.rank == 0:
                 self.store.wait(keys)
+
+
+def _wait_for_store(place: Place, timeout: timedelta) -> None:
+    """Return as soon as rank 0 listens. Torch's own pauses between its tries grow from half a second to a minute."""
+    deadline = time.monotonic() + timeout.total_seconds()
+    while not _reaches((place.address, place.port)):
+        if time.monotonic() > deadline:
+            raise dist.DistNetworkError("nothing listens there")
+        time.sleep(0.1)
 
 
 def _listen(stack: ExitStack, backlog: int) -> tuple[str, int] | None:

@@ -21,6 +21,8 @@ _TUN_WITH_VIRTIO_HEADER = 0x0001 | 0x1000 | 0x4000
 _CHECKSUMS_AND_SEGMENTS = 0x01 | 0x02
 _VIRTIO, _IP_AND_TCP, _ETHERNET = 10, 40, 14
 """Lengths of headers."""
+_LONGEST_PAUSE = 0.001
+"""Seconds in which packets collect. Waking for each one would take a tenth of a core from the nodes."""
 
 
 def open_device(name: str, trains: bool) -> int:
@@ -124,3 +126,4 @@ def _carry(links: Mapping[bytes, _Downlink], delay: float, faults: Faults, nat: 
         now = time.monotonic()
         for link in links.values():
             link.deliver(now)
+        time.sleep(min(delay / 25, _LONGEST_PAUSE))

@@ -430,14 +430,33 @@ def test_code_that_compares_the_step_with_the_estimate_reaches_its_end(tmp_path)
     assert [run.result.read for run in runs] == [[1.0], [1.0]]
 
 
-def test_a_hook_that_needs_batches_does_not_end_a_late_machine(tmp_path):
+def test_a_late_machine_is_refused_if_a_hook_fails_before_it_anneals(tmp_path):
     class Averaging(Model):
+        temperature = 8
+
         def on_train_epoch_end(self):
             self.log("mean", sum(self.read) / len(self.read))
+            self.temperature /= 2
 
-    runs = hosted(partial(fit, model=Averaging, max_epochs=3), tmp_path, late=20)
+        def on_train_end(self):
+            self.read = [self.temperature]
+
+    class Guarded(Averaging):
+        def on_train_epoch_end(self):
+            if self.read:
+                self.log("mean", sum(self.read) / len(self.read))
+            self.temperature /= 2
+
+    first, late = hosted(partial(fit, model=Averaging, max_epochs=3), tmp_path / "plain", late=20, check=False)
+    assert first.result.read == [1]
+    assert late.status != 0
+    assert not late.batches
+    assert "Averaging.on_train_epoch_end failed" in late.said
+    assert "--lockstep" in late.said
+
+    runs = hosted(partial(fit, model=Guarded, max_epochs=3), tmp_path / "guarded", late=20)
+    assert [run.result.read for run in runs] == [[1], [1]]
     assert_one_validated_model(runs)
-    assert "Averaging.on_train_epoch_end failed for an epoch that this machine has missed" in runs[1].said
 
 
 def test_statistics_that_a_hook_moves_after_the_last_round_are_equal_too(tmp_path):

@@ -27,6 +27,7 @@ from lightning_dopt_command import gloo_interface, interfaces
 from tests.support.broken import Processes, Troubled, hang, say
 from tests.support.clock import until
 from tests.support.machines import DEVICE, machines
+from tests.support.ports import free_port
 from tests.support.trainer_tools import Regressor, mlp, regression, sgd, trainer
 from tests.support.two_machines import (
     SOON,
@@ -141,6 +142,21 @@ def test_a_failed_start_over_gloo_names_the_way_back_to_nccl(monkeypatch, has_gp
     with pytest.raises(dopt.SyncError) as caught, rendezvous.connecting(place, timedelta(1), needs_gloo):
         raise dist.DistNetworkError("Connection reset by peer")
     assert ('process_group_backend="nccl"' in str(caught.value)) == (has_gpus and needs_gloo)
+
+
+def test_torch_connects_only_once_rank_0_listens(monkeypatch):
+    """Its own pauses between tries would delay the start by up to a minute."""
+    place = rendezvous.Place(1, 2, "127.0.0.1", free_port(), False)
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    monkeypatch.setattr(rendezvous, "rendezvous", mock.Mock(side_effect=StopIteration))
+    with (
+        pytest.raises(dopt.SyncError, match=f"could not connect to the others at {place}"),
+        rendezvous.connecting(place, timedelta(0), needs_gloo=True),
+    ):
+        pass
+    rendezvous.rendezvous.assert_not_called()
+    with socket.create_server((place.address, place.port)), pytest.raises(StopIteration):
+        rendezvous._NetworkCheck(place, timedelta(0))
 
 
 @pytest.mark.slow

@@ -277,7 +277,8 @@ class ConsensusModel:
 
         average: CompressedMean | None = None
         # The compressed mean sends changes since the anchors, which a write has made stale.
-        if self.avoids_mean and not engine.run(self._any_rank_has_written()):
+        has_lanes = len(without) < len(engine.flat.lanes)
+        if self.avoids_mean and has_lanes and not engine.run(self._any_rank_has_written()):
             average = CompressedMean(engine)
         engine.flat.reclaim()
         try:

@@ -545,6 +545,6 @@ class HostedLoop(TrainerLoop):
             private.validate(trainer)
         # The others have completed the last epochs while this machine was behind.
         if self._calendar.ended and self._calendar.epochs >= trainer.max_epochs > 0:
-            pass_epochs(trainer, trainer.max_epochs, self._rounds.feature(WholeModel))
+            pass_epochs(trainer, trainer.max_epochs, self._rounds.feature(WholeModel), has_ended=True)
             trainer.should_stop = False
         end()
