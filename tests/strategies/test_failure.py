@@ -32,6 +32,7 @@ from lightning_dopt.comm.point_to_point import no_answer
 from lightning_dopt.lightning import _private
 from lightning_dopt.processes import stop_signal, watch
 from lightning_dopt.processes.watch import Watch
+from lightning_dopt.strategies.asynchronous.runtime import AsyncGossip, AsyncLocal
 from lightning_dopt.topology import FromAdjacency
 from tests.support.broken import (
     Processes,
@@ -75,6 +76,17 @@ def test_a_rank_is_killed() -> None:
             ended[rank],
             rf"rank {rank}, step 6, sync 'parameters': no answer after .* s from rank\(s\) 1 \(killed or stopped\).*",
         )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "exchange"), [("async_local", AsyncLocal), ("async_gossip", AsyncGossip)])
+def test_a_rank_is_killed_before_an_asynchronous_exchange_starts(name, exchange):
+    def job(rank):
+        if rank == 1:
+            exchange.start = lambda _: die()
+        trainer(name, 2, max_epochs=1).fit(Regressor(), regression(64))
+
+    only_line(run(job, 2)[0], r"rank 0: .*; missing: rank\(s\) 1 \(killed or stopped\).*")
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ from typing_extensions import override
 from lightning_dopt.checkpoints._private_loops import validation_due
 from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.comm.world import SyncError
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import FlatTensors
 from lightning_dopt.lightning import TrainerFn
@@ -116,7 +117,13 @@ class AsyncStrategy(ReplicaStrategy):
         """Start or stop the exchange, which changes the weights."""
         self.look_for_writes()
         self.follow_writes(in_step=False)
-        start_or_stop()
+        try:
+            start_or_stop()
+        except SyncError as error:
+            # The exchange sees only a closed connection, while the watch knows whose it was.
+            if missing := self._diagnose("exchange", self._step):
+                raise SyncError(f"{error}; missing: {missing}") from error
+            raise
         self._writes.synced()
 
     @abstractmethod
