@@ -122,7 +122,7 @@ class AsyncStrategy(ReplicaStrategy):
         except SyncError as error:
             # The exchange sees only a closed connection, while the watch knows whose it was.
             if missing := self._diagnose("exchange", self._step):
-                raise SyncError(f"{error}; missing: {missing}") from error
+                raise SyncError(f"{error}; missing: {missing}") from error.__cause__
             raise
         self._writes.synced()
 

@@ -16,6 +16,7 @@ from lightning_dopt._utils.checks import check_choice, check_float
 from lightning_dopt.checkpoints.format import FORMAT, migrated
 from lightning_dopt.comm import limits, outside
 from lightning_dopt.comm.ledger import Ledger
+from lightning_dopt.comm.point_to_point import first_line
 from lightning_dopt.comm.world import SyncError
 from lightning_dopt.engine import equal
 from lightning_dopt.errors import RefusalError
@@ -344,7 +345,7 @@ class AsyncGossip:
         if not limits.wait(done.wait, self.timeout):
             raise SyncError(f"rank {self._exchange.rank}: not all ranks joined within {seconds:g} s")
         if errors:
-            raise SyncError(f"rank {self._exchange.rank}: lost a rank ({errors[0]})") from errors[0]
+            raise SyncError(f"rank {self._exchange.rank}: lost a rank ({first_line(errors[0])})") from errors[0]
 
 
 def _vector(lane: Lane) -> Tensor:

@@ -334,10 +334,7 @@ class AsyncLocal:
         try:
             call()
         except (RuntimeError, dist.DistError) as error:
-            seconds = self.timeout.total_seconds()
-            raise SyncError(
-                f"rank {self.rank}: not all ranks joined within {seconds:g} s ({first_line(error)})"
-            ) from error
+            raise SyncError(f"rank {self.rank}: not all ranks joined the exchange ({first_line(error)})") from error
 
 
 def _member(group: object) -> dist.ProcessGroup:
