@@ -1,9 +1,9 @@
-"""Folders of ``dopt compare`` from 0.4.0, 0.5.0, 0.7.0 and 0.8.0."""
+"""Folders of ``dopt compare`` from 0.4.0, 0.5.0, 0.7.0 and later releases."""
 
 from lightning_dopt import cli
 from tests.releases.archives import FROZEN, contents
 
-FILES = {release: FROZEN / release / "compare.zip" for release in ("0.4.0", "0.5.0", "0.7.0", "0.8.0")}
+FILES = {release: FROZEN / release / "compare.zip" for release in ("0.4.0", "0.5.0", "0.7.0", "0.8.0", "0.9.0")}
 COMMAND = (
     "compare --model tests.support.compared.Net --data tests.support.compared.Data --trainer.devices 2 "
     "--steps 6 --bytes 1kB --method ddp diloco sync_every=2 codec=int8 --lr 0.05 0.2 --seeds 2"

@@ -2,7 +2,7 @@
 
 0.4.0 has written all methods, and 0.5.0 those that can start from the dense weights, with ``init="svd"``.
 0.6.0 has written the diagonal, with checkpoints that it has merged after the fit.
-Those of 0.7.0 and 0.8.0 were merged as they were saved.
+Those of later releases were merged as they were saved.
 """
 
 import json
@@ -22,7 +22,7 @@ from tests.support.trainer_tools import trainer
 
 FILE = FROZEN / "0.4.0" / "low_rank.zip"
 FILE_OF_SVD = FROZEN / "0.5.0" / "low_rank.zip"
-FILES_OF_DIAGONAL = {release: FROZEN / release / "low_rank.zip" for release in ("0.6.0", "0.7.0", "0.8.0")}
+FILES_OF_DIAGONAL = {release: FROZEN / release / "low_rank.zip" for release in ("0.6.0", "0.7.0", "0.8.0", "0.9.0")}
 SAVED, STEPS = 5, 7
 METHODS = {
     "crnet": "crnet",

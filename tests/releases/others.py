@@ -14,7 +14,7 @@ from tests.releases import (
     shares,
     two_nodes,
 )
-from tests.releases.archives import freeze
+from tests.releases.archives import FROZEN, freeze
 
 
 def main():
@@ -23,6 +23,7 @@ def main():
     for module in (new_names, fine_tunes, compared):
         for file in module.FILES.values():
             freeze(file, module.files)
+    freeze(FROZEN / "0.9.0" / "beginnings.zip", new_names.beginnings)
     for release, file in readers.FILES.items():
         freeze(file, partial(readers.files, names=readers.NAMES[release]))
     for file in fine_tunes.FILES_OF_SITES.values():

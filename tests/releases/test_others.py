@@ -23,11 +23,18 @@ ON_SEVERAL_NODES = [pytest.param(runs, runs.FILE, id=runs.FILE.parent.name) for 
 ON_SEVERAL_NODES += [pytest.param(new_names, file, id=v) for v, file in new_names.FILES.items()]
 ON_SEVERAL_NODES += [pytest.param(fine_tunes, file, id=f"fine-tunes-{v}") for v, file in fine_tunes.FILES.items()]
 ON_SEVERAL_NODES += [pytest.param(removed, removed.FILE, id="removed")]
-BEGINNINGS = json.loads(zipfile.ZipFile(FROZEN / "0.8.0" / "beginnings.zip").read("beginnings.json"))
-"""What each rank had at the first batch when 0.8.0 resumed these runs, and the batches that it took."""
+BEGINNINGS = {}
+"""What each rank had at the first batch when a release resumed these runs, and the batches that it took."""
+for file in FROZEN.glob("*/beginnings.zip"):
+    BEGINNINGS |= json.loads(zipfile.ZipFile(file).read("beginnings.json"))
 LONGER_STEPS = ("four_fast_gossip", "quarters", "far_slow_link")
 """Adam on four replicas, with an outer step."""
-WITH_PRESENT_RULES = {"0.8.0/new_names": LONGER_STEPS, "0.8.0/fine_tunes": (), "0.8.0/removed": removed.FOUR_BY_ONE}
+WITH_PRESENT_RULES = {
+    "0.8.0/new_names": LONGER_STEPS,
+    "0.8.0/fine_tunes": (),
+    "0.8.0/removed": removed.FOUR_BY_ONE,
+    "0.9.0/new_names": (),
+}
 """The archives with runs that must end at their stored weights, and the runs in them that need not."""
 BY_PROCESSOR = {"attach_fast_gossip": 2e-4}
 """Wider tolerances. Rounding to few bits enlarges the differences between processors: a release's own code is 9e-5 off."""

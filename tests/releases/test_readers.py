@@ -29,9 +29,10 @@ def train(release, folder, resume):
 
 
 @pytest.mark.timeout(300)
-def test_a_run_of_the_present_rules_continues_at_its_place_without_a_mark(tmp_path):
-    ranks = train("0.8.0", tmp_path, resume=True)
-    zipfile.ZipFile(readers.FILES["0.8.0"]).extractall(tmp_path)  # a fit replaces its checkpoint
+@pytest.mark.parametrize("release", ["0.8.0", "0.9.0"])
+def test_a_run_of_the_present_rules_continues_at_its_place_without_a_mark(release, tmp_path):
+    ranks = train(release, tmp_path, resume=True)
+    zipfile.ZipFile(readers.FILES[release]).extractall(tmp_path)  # a fit replaces its checkpoint
     for results, stored in zip(ranks, json.loads((tmp_path / "results.json").read_text()), strict=True):
         for name, result in results.items():
             assert all(result[key] == stored[name][key] for key in ("classes", "trained", "held out")), name
