@@ -111,6 +111,6 @@ async def _stop(given: argparse.Namespace) -> str:
     try:
         if given.undo:
             return await stopping.undo(client)
-        return await status.stop(client)
+        return await stopping.request(client)
     finally:
         await client.store.close()

@@ -7,6 +7,7 @@ A pack is ``packed-rounds/<first>-<last>``: with gzip, a line of JSON with the l
 from __future__ import annotations
 
 import gzip
+import io
 import json
 import os
 import re
@@ -83,12 +84,8 @@ def _unpacked(content: bytes) -> dict[str, bytes]:
         lengths = json.loads(head)
     except (OSError, EOFError, ValueError, zlib.error):
         return {}
-    records = {}
-    start = 0
-    for name, length in lengths.items():
-        records[name] = body[start : start + length]
-        start += length
-    return records
+    stream = io.BytesIO(body)
+    return {name: stream.read(length) for name, length in lengths.items()}
 
 
 def _listed(folder: Path, pattern: re.Pattern[str]) -> list[str]:

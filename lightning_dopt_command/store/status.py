@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from lightning_dopt_command.errors import RefusalError
-from lightning_dopt_command.store import kept, series, stopping
+from lightning_dopt_command.store import kept, series
 from lightning_dopt_command.store.client import Client, DamagedError, each
 from lightning_dopt_command.store.log import (
     FOUNDER,
@@ -162,12 +162,6 @@ async def why_away(url: str, options: Mapping[str, Any] | None) -> str:
     finally:
         await store.close()
     return ""
-
-
-async def stop(client: Client) -> str:
-    """Ask the sites to end after the round that is open."""
-    await stopping.request(client)
-    return f"{client.store.url}: all machines end after the next round; `dopt stop --undo` lets the run continue"
 
 
 async def summary(client: Client, rounds: int = 200) -> Summary | None:

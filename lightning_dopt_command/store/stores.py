@@ -77,9 +77,9 @@ class Store(ABC):
     async def get(self, key: str) -> bytes | None:
         """Read an object; ``None`` if there is none."""
 
-    @abstractmethod
     async def keys(self, folder: str) -> list[str]:
         """List the keys below a folder, at any depth and in any order. The newest may be missing."""
+        return list(await self.lengths(folder))
 
     @abstractmethod
     async def lengths(self, folder: str) -> dict[str, int]:
@@ -363,10 +363,6 @@ class BucketStore(Store):
                 return bytes(await (await self._reader.get_async(key)).bytes_async())
             except (FileNotFoundError, self._errors.NotFoundError):
                 return None
-
-    @override
-    async def keys(self, folder: str) -> list[str]:
-        return list(await self.lengths(folder))
 
     @override
     async def keys_after(self, folder: str, key: str) -> list[str]:

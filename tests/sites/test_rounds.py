@@ -17,8 +17,8 @@ from lightning_dopt.sites import closing, trees
 from lightning_dopt.sites.forecast import bucket_lines, forecast_layout
 from lightning_dopt.sites.layout import Layout, check_plan
 from lightning_dopt.strategies.asynchronous.runtime import Count, HubRule, HubSimulation, LocalSteps, StepWeights
+from lightning_dopt_command.store import stopping
 from lightning_dopt_command.store.client import Checksum
-from lightning_dopt_command.store.status import stop
 from tests.support.site_rounds import DILOCO, PLANS, anchors_at, simulated
 from tests.support.virtual_sites import Run, descend, gradient, replayed, start, until_killed, useful_time
 from tests.support.virtual_store import Bucket, VirtualStore, run_virtually
@@ -318,7 +318,7 @@ def test_stop_ends_all_sites_with_a_snapshot():
 
     async def stopper():
         await asyncio.sleep(30)
-        await stop(run.sites[0].client)
+        await stopping.request(run.sites[0].client)
 
     async def story():
         return (await asyncio.gather(run.together(2), stopper()))[0], await run.site("late")
@@ -337,7 +337,7 @@ def test_stop_ends_the_wait_for_min_sites():
     async def story():
         site = asyncio.ensure_future(run.site("a"))
         await asyncio.sleep(50)
-        await stop(run.sites["a"].client)
+        await stopping.request(run.sites["a"].client)
         return await asyncio.wait_for(site, 30)
 
     assert run_virtually(story()).head.stopped

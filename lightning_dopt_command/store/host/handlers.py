@@ -181,9 +181,7 @@ class Handlers:
             raise RequestError(400, "the range lies outside the object")
         blocks = _body(request, connection, length - start)
         try:
-            upload = self.uploads.find(name)
-            if upload is None:
-                upload = self.uploads.begin(name, key, length, replace)
+            upload = self.uploads.find(name) or self.uploads.begin(name, key, length, replace)
             if upload.target != (key, length, replace):
                 raise RequestError(400, "the upload is that of another object")
             await upload.receive(start, blocks)

@@ -77,14 +77,12 @@ def listen(bind: str, port: int) -> socket.socket:
         return socket.create_server((bind, port), family=family, backlog=STRANGERS, dualstack_ipv6=both)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            raise as_refusal(
-                OSError(f"port {port} is in use; stop the program that uses it, or pass a different --port")
-            ) from error
-        if error.errno == errno.EACCES:
-            raise as_refusal(OSError(f"this user may not open port {port}; use a --port above 1023")) from error
-        raise as_refusal(
-            OSError(f"cannot listen on {bind!r}, port {port}; use an address of this machine ({error})")
-        ) from error
+            line = f"port {port} is in use; stop the program that uses it, or pass a different --port"
+        elif error.errno == errno.EACCES:
+            line = f"this user may not open port {port}; use a --port above 1023"
+        else:
+            line = f"cannot listen on {bind!r}, port {port}; use an address of this machine ({error})"
+        raise as_refusal(OSError(line)) from error
 
 
 class Listener:

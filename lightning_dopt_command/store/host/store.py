@@ -68,10 +68,6 @@ class HostStore(Store):
         return await self._transfers.download(key, length)
 
     @override
-    async def keys(self, folder: str) -> list[str]:
-        return list(await self.lengths(folder))
-
-    @override
     async def keys_after(self, folder: str, key: str) -> list[str]:
         self._check(folder)
         index = await self._index()
