@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -55,14 +56,12 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
     @override
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's step on all ranks, or only on that of the last stage."""
-        step = super().validation_step
-        return self._evaluated(lambda: step(*args, **kwargs))
+        return self._evaluated(partial(super().validation_step, *args, **kwargs))
 
     @override
     def test_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's step on all ranks, or only on that of the last stage."""
-        step = super().test_step
-        return self._evaluated(lambda: step(*args, **kwargs))
+        return self._evaluated(partial(super().test_step, *args, **kwargs))
 
     @override
     def predict_step(self, *args: Any, **kwargs: Any) -> Any:

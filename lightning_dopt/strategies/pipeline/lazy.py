@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from itertools import count
+from itertools import accumulate, count
 from typing import Any
 
 import torch
@@ -64,11 +64,8 @@ class LazyBatches:
             runs = self._runs(len(self._loader))
             generator = torch.Generator().manual_seed(key(self._seed, _SALT, epoch) % 2**63)
             order = torch.randperm(len(runs), generator=generator).tolist() if epoch else range(len(runs))
-            starts, step = set(), 0
-            for k in order:
-                starts.add(step)
-                step += runs[k]
-            self._starts = epoch, frozenset(starts), step
+            *starts, end = accumulate((runs[k] for k in order), initial=0)
+            self._starts = epoch, frozenset(starts), end
         return self._starts
 
     def _runs(self, batches: int) -> list[int]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import compress
 from typing import TYPE_CHECKING, Any
 
@@ -247,7 +247,8 @@ class StagesOfModule:
 
     def gather(self, device: torch.device) -> dict[str, Tensor]:
         """Return copies of all tensors of the module on a device. Collective."""
-        lacking = {name for names in plain.all_gather(_absent(self._of_model())) for name in names}
+        absent = [name for name, tensor in self._of_model() if is_absent(tensor)]
+        lacking = {name for names in plain.all_gather(absent) for name in names}
         values = {}
         for name, tensor in self._of_model():
             if is_absent(tensor):
@@ -299,7 +300,3 @@ class StagesOfModule:
 def _receive(tensor: Tensor) -> None:
     """Take part in a broadcast from rank 0; an absent tensor stays so."""
     broadcast_into(torch.empty(tensor.shape, dtype=tensor.dtype, device=HOST) if is_absent(tensor) else tensor, 0)
-
-
-def _absent(named: Iterable[tuple[str, Tensor]]) -> list[str]:
-    return [name for name, tensor in named if is_absent(tensor)]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -61,7 +60,6 @@ class StagedStep:
         module: The module.
         options: The options of the strategy.
         parts: The module's tensors by rank.
-        timeout: How long a rank waits for others to call the network.
         fitting: Whether the module is trained, not only evaluated.
 
     Raises:
@@ -75,14 +73,9 @@ class StagedStep:
     last_logs: StepLogs
 
     def __init__(
-        self,
-        module: LightningModule,
-        options: PipelineStrategy,
-        parts: StagesOfModule,
-        timeout: timedelta,
-        fitting: bool,
+        self, module: LightningModule, options: PipelineStrategy, parts: StagesOfModule, fitting: bool
     ) -> None:
-        self.module, self.parts, self.timeout = module, parts, timeout
+        self.module, self.parts, self.timeout = module, parts, options.timeout
         self.network, self.samples = options.network, options.samples
         self.replay = Replay(module, self.network, others=Heads.NAME in module._modules) if fitting else None
         self.shares = LossShares(self._rehearse, getattr(module, "loss_count", None), options.check_loss, _ADVICE)

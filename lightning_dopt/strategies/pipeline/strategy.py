@@ -246,7 +246,7 @@ class PipelineStrategy(PipelineEvaluation):
                 "into a new module"
             )
         with checks.own_names():
-            self.staged = StagedStep(module, self, self.parts, self.timeout, fitting)
+            self.staged = StagedStep(module, self, self.parts, fitting)
         if any(isinstance(part, TracedStage) for part in stages[0].modules()):
             self.staged.watch_trace(self.split)
         self.parts.place()

@@ -312,7 +312,7 @@ def times(rank: int) -> list[float]:
 
     dist.init_process_group("gloo") if not dist.is_initialized() else None
     model = slow()
-    return measured_times(model, list(model.named_children()), torch.randn(8, 64), repeats=1)
+    return measured_times(model, list(model.named_children()), torch.randn(8, 64))
 
 
 @pytest.mark.slow

@@ -157,7 +157,7 @@ def test_processes_equal_one(ranks: Callable[..., list[Any]], count: int) -> Non
             assert got == pytest.approx(losses, abs=1e-10), program.name
             assert bubble == check(program).bubble
             runner = simulated.runners[rank]
-            for mine, other in zip(parameters, [*runner.parameters(), *statistics(runner)], strict=True):
+            for mine, other in zip(parameters, [*runner.sums.parameters(), *statistics(runner)], strict=True):
                 torch.testing.assert_close(mine, other.detach(), atol=1e-10, rtol=1e-10)
 
 

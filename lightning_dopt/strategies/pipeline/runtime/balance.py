@@ -57,12 +57,7 @@ def parameter_counts(units: Sequence[Unit]) -> list[float]:
 
 
 def measured_times(
-    model: nn.Module,
-    units: Sequence[Unit],
-    example: Tensor | Call,
-    repeats: int = REPEATS,
-    *,
-    device: torch.device | None = None,
+    model: nn.Module, units: Sequence[Unit], example: Tensor | Call, *, device: torch.device | None = None
 ) -> list[float]:
     """Time the forward and backward of each unit in seconds, on the inputs that it gets in the model; the fastest run counts.
 
@@ -81,20 +76,20 @@ def measured_times(
                 hooks.enter_context(module.register_forward_pre_hook(partial(keep, name), with_kwargs=True))
             Call.of(example).apply(model)
         with forked_random(device or home):
-            times = [_fastest(module, calls[name], repeats, device or home) for name, module in units]
+            times = [_fastest(module, calls[name], device or home) for name, module in units]
     if dist.is_available() and dist.is_initialized():
         times = plain.broadcast(times, 0)
     return times
 
 
-def _fastest(module: nn.Module, calls: list[tuple[Any, Any]], repeats: int, device: torch.device) -> float:
+def _fastest(module: nn.Module, calls: list[tuple[Any, Any]], device: torch.device) -> float:
     """The shortest time of all calls of a unit on a device."""
     if any(tensor.is_meta for tensor in tensors(calls)):  # this rank takes the times of rank 0
         return 0.0
     if any(tensor.device != device for tensor in tensors(calls)):
         module = copy.deepcopy(module).to(device)
         calls = tree_map_only(Tensor, lambda tensor: tensor.to(device), calls)
-    return min(sum(_seconds(module, *call) for call in calls) for _ in range(repeats))
+    return min(sum(_seconds(module, *call) for call in calls) for _ in range(REPEATS))
 
 
 def _seconds(module: nn.Module, args: Any, kwargs: Any) -> float:

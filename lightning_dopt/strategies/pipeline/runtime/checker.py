@@ -229,7 +229,7 @@ def _execute(program: Program, forward: float, backward: float, gradient_sum: fl
         bubble=1.0 - busy / (makespan * program.ranks),
         peak=tuple(_peak(actions) for actions in program.actions),
         messages=len(sent),
-        in_order=_in_order(program),
+        in_order=in_order(program),
         spans=tuple(tuple(row) for row in spans),
     )
 
@@ -255,7 +255,11 @@ def _peak(actions: tuple[Action, ...]) -> int:
     return most
 
 
-def _in_order(program: Program, together: bool = False) -> bool:
+def in_order(program: Program, together: bool = False) -> bool:
+    """Whether each rank receives the messages of another rank in the order in which they are sent.
+
+    The order counts within each kind and pipe, or with ``together`` over all of them.
+    """
     lines: dict[tuple[object, ...], tuple[list[Message], list[Message]]] = {}
     for rank, actions in enumerate(program.actions):
         for action in actions:
@@ -267,8 +271,3 @@ def _in_order(program: Program, together: bool = False) -> bool:
             line = ends if together else (*ends, message[0], message[1])
             lines.setdefault(line, ([], []))[0 if sends else 1].append(message)
     return all(sent == got for sent, got in lines.values())
-
-
-def in_one_order(program: Program) -> bool:
-    """Whether each rank receives all messages of another rank in the order in which they are sent, regardless of their kind."""
-    return _in_order(program, together=True)

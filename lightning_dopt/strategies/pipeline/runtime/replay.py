@@ -90,7 +90,7 @@ class Replay:
             raise _ReachedNetwork(Call(args, kwargs))
 
         try:
-            with self._network_is(stop), torch.no_grad():
+            with replaced_forward(self.module, self.network, stop), torch.no_grad():
                 self._run(batch)
         except _ReachedNetwork as reached:
             return reached.args[0]
@@ -118,7 +118,7 @@ class Replay:
                 return self.result(output, Call(args, kwargs))
             return output
 
-        with self._network_is(answer, self.on_log):
+        with replaced_forward(self.module, self.network, answer, self.on_log):
             result = self._run(batch)
         if calls != 1:
             raise RefusalError(f"{self._where()}: must call {self._called()} once, not {calls} times")
@@ -139,11 +139,6 @@ class Replay:
 
     def _where(self) -> str:
         return f"{type(self.module).__name__}.{self.step}"
-
-    def _network_is(
-        self, forward: Callable[..., Any], log: Callable[..., None] = ignore
-    ) -> AbstractContextManager[None]:
-        return replaced_forward(self.module, self.network, forward, log)
 
 
 def _autocast_of(device: str) -> torch.dtype | None:

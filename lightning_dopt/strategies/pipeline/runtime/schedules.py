@@ -221,7 +221,6 @@ def _numbered(
 
 def _alternate(forwards: list[Action], backwards: list[Action], warmup: int) -> Iterator[Action]:
     """``warmup`` forwards, then forwards and backwards in turns, then the remaining backwards."""
-    warmup = min(warmup, len(forwards))
     yield from forwards[:warmup]
     steady = forwards[warmup:]
     for f, b in zip(steady, backwards, strict=False):

@@ -226,9 +226,8 @@ class _Part(nn.Module):
         super().__init__()
         self.number = number
         self.stage = engine.runner.stages[0, number]
-        self.__dict__["engine"] = engine
+        self.engine = engine
 
     def forward(self, x: Tensor, microbatch: Tensor) -> Tensor:
         """Return the output of the stage; the last stage returns a placeholder."""
-        engine: _Engine = self.__dict__["engine"]
-        return engine.computed(self.number, x, int(microbatch))
+        return self.engine.computed(self.number, x, int(microbatch))

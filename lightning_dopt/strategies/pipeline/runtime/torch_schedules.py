@@ -13,7 +13,7 @@ import torch
 
 from lightning_dopt.errors import RefusalError
 
-from .checker import in_one_order
+from .checker import in_order
 from .program import COMPUTE, Action, Kind, Program
 
 TORCH_SCHEDULES = {
@@ -93,11 +93,10 @@ def torch_program(name: str, ranks: int, microbatches: int, chunks: int = 2) -> 
     computed = [[a for a in orders[r] if a.kind in COMPUTE] for r in range(ranks)]
     program = Program.of(name, [placement], microbatches, computed)
     if any(action.kind.startswith("send") for order in orders.values() for action in order):
-        program = Program(
-            name, program.placement, microbatches, tuple(_with_late_receives(program, orders[r]) for r in range(ranks))
-        )
+        late = tuple(_with_late_receives(orders[r]) for r in range(ranks))
+        program = Program(name, program.placement, microbatches, late)
         asked = Program(name, program.placement, microbatches, tuple(tuple(orders[r]) for r in range(ranks)))
-        if not in_one_order(asked):
+        if not in_order(asked, together=True):
             raise RefusalError(
                 f"schedule={name!r}: torch {torch.__version__} receives messages in another order than it sends them"
             )
@@ -145,7 +144,7 @@ def _actions(row: Iterable[Any]) -> Iterator[Action]:
             yield Action(_KINDS[entry.computation_type.value], entry.stage_index, entry.microbatch_index)
 
 
-def _with_late_receives(program: Program, order: list[Action]) -> tuple[Action, ...]:
+def _with_late_receives(order: list[Action]) -> tuple[Action, ...]:
     """Move each receive to where torch waits for it: right before its use."""
     made: list[Action] = []
     for action in order:

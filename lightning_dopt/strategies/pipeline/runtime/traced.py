@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
@@ -43,11 +44,8 @@ class TracedStage(Stage):
 
 def split(model: nn.Module, graph: fx.Graph, starts: Sequence[int], example: Tensor | None) -> list[TracedStage]:
     """Build the stages that begin with the units at these indices."""
-    nodes = [node for node in graph.nodes if node.op != "output"]
-    heads = [calls(graph)[k] for k in starts]
-    bounds = [0, *(nodes.index(head) for head in heads), len(nodes)]
-    splitter = _Splitter(model, graph, nodes, bounds, [str(head.target) for head in heads], example)
-    return [splitter.stage(k) for k in range(len(bounds) - 1)]
+    splitter = _Splitter(model, graph, starts, example)
+    return [splitter.stage(k) for k in range(len(starts) + 1)]
 
 
 @dataclass(frozen=True)
@@ -59,18 +57,13 @@ class _Crossing:
 
 
 class _Splitter:
-    def __init__(
-        self,
-        model: nn.Module,
-        graph: fx.Graph,
-        nodes: list[fx.Node],
-        bounds: list[int],
-        names: list[str],
-        example: Tensor | None,
-    ) -> None:
-        self.model, self.graph, self.nodes, self.names, self.example = model, graph, nodes, names, example
-        self.spans = list(pairwise(bounds))
-        self.stage_of = {node: k for k, (a, b) in enumerate(self.spans) for node in nodes[a:b]}
+    def __init__(self, model: nn.Module, graph: fx.Graph, starts: Sequence[int], example: Tensor | None) -> None:
+        self.model, self.graph, self.example = model, graph, example
+        self.nodes = [node for node in graph.nodes if node.op != "output"]
+        heads = [calls(graph)[k] for k in starts]
+        self.names = [str(head.target) for head in heads]
+        self.spans = list(pairwise([0, *map(self.nodes.index, heads), len(self.nodes)]))
+        self.stage_of = {node: k for k, (a, b) in enumerate(self.spans) for node in self.nodes[a:b]}
         self.free = free_of_data(graph)
         (self.result,) = next(node for node in graph.nodes if node.op == "output").all_input_nodes
         self._probes: list[dict[fx.Node, Any]] | None = None
@@ -145,9 +138,7 @@ class _Splitter:
 
     def _reaches(self, user: fx.Node, boundary: int) -> bool:
         """Whether a user of a tensor is after the cut. Nodes that only depend on sizes are computed in each stage."""
-        if user in self.free:
-            return False
-        return self.stage_of.get(user, len(self.spans)) > boundary
+        return user not in self.free and self.stage_of.get(user, len(self.spans)) > boundary
 
     def _row(self, node: fx.Node, seen: list[Any], boundary: int) -> Shape:
         where = f"cut(at={self.names[boundary]!r})"
@@ -196,10 +187,8 @@ class _Splitter:
         assert self.example is not None
         for d in range(1, self.example.dim()):  # shorter inputs in each dimension, where the model accepts them
             if self.example.shape[d] > 1:
-                try:
+                with suppress(RuntimeError, ValueError, AssertionError):
                     inputs.append(values(self.model, self.graph, self.example.narrow(d, 0, self.example.shape[d] - 1)))
-                except (RuntimeError, ValueError, AssertionError):
-                    continue
         shapes = [seen[carried] for seen in inputs]
         for d in range(len(shapes[0][0])):
             if all(shape[0][d] == seen[node] for shape, seen in zip(shapes, inputs, strict=True)):
