@@ -175,8 +175,13 @@ class BilevelStrategy(ReplicaStrategy):
         engine, module = self.engine, self.lightning_module
         assert isinstance(engine, BilevelEngine)
         assert isinstance(module, BilevelModule)
-        losses = Losses(
-            lambda: self._lower_loss(losses, lower_batch),
+
+        def lower_loss() -> Tensor:
+            with muted(module) if "lower" in losses.values else nullcontext():
+                return module.lower_loss(lower_batch)
+
+        losses: Losses = Losses(
+            lower_loss,
             lambda: module.upper_loss(upper_batch),
             engine.levels["lower"].parameters,
             engine.levels["upper"].parameters,
@@ -211,12 +216,6 @@ class BilevelStrategy(ReplicaStrategy):
                 f"{owner}: the copy of the weights in {type(optimizer).__name__} does not follow the averages between ranks; "
                 "use an optimizer without one"
             )
-
-    def _lower_loss(self, losses: Losses, batch: Any) -> Tensor:
-        module = self.lightning_module
-        assert isinstance(module, BilevelModule)
-        with muted(module) if losses.values.get("lower") is not None else nullcontext():
-            return module.lower_loss(batch)
 
 
 class _BilevelOptions(FixedRankOptions, total=False):

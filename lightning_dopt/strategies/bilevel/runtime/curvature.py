@@ -9,6 +9,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from lightning_dopt._utils.tensors import wide
 from lightning_dopt.errors import RefusalError
 
 from .losses import Losses, Tensors, filled
@@ -132,7 +133,8 @@ class FirstOrder(Curvature):
             else:
                 behind, span = self._gradient_here(kept, z, wanted), step
         finally:
-            self._put(kept)
+            for y, before in zip(self.losses.lower, kept, strict=True):
+                y.detach().copy_(before)
         return [(a - b) / span for a, b in zip(ahead, behind, strict=True)]
 
     def _gradient_here(self, kept: Tensors, z: Tensors, wanted: Tensors) -> Tensors:
@@ -151,11 +153,6 @@ class FirstOrder(Curvature):
             value = self.losses.lower_value()
             return filled(torch.autograd.grad(value, wanted, allow_unused=True), wanted)
 
-    def _put(self, kept: Tensors) -> None:
-        with torch.no_grad():
-            for y, before in zip(self.losses.lower, kept, strict=True):
-                y.copy_(before)
-
 
 def _once_only(gradients: Sequence[Tensor | None]) -> bool:
     """Whether the graph of these gradients contains a derivative that is not implemented."""
@@ -173,6 +170,4 @@ def _once_only(gradients: Sequence[Tensor | None]) -> bool:
 
 def all_finite(tensors: list[Tensor]) -> bool:
     """Whether the sum of every tensor is finite."""
-    return bool(
-        torch.stack([t.sum(dtype=torch.promote_types(t.dtype, torch.float32)).isfinite() for t in tensors]).all()
-    )
+    return bool(torch.stack([t.sum(dtype=wide(t.dtype)).isfinite() for t in tensors]).all())

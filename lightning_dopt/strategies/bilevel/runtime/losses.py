@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -63,7 +62,8 @@ class Losses:
             self._random = random_state(self._device)
             value = self._evaluate("lower_loss", self._lower_loss)
         else:
-            with self._replayed(), kept_values(self.buffers):
+            with forked_random(self._device), kept_values(self.buffers):
+                set_random_state(self._random, self._device)
                 value = self._evaluate("lower_loss", self._lower_loss)
         self.values.setdefault("lower", value.detach())
         return value
@@ -89,13 +89,6 @@ class Losses:
             found = torch.autograd.grad(value, [*self.upper, *self.lower], allow_unused=True)
         both = filled(found, [*self.upper, *self.lower])
         return both[: len(self.upper)], both[len(self.upper) :]
-
-    @contextmanager
-    def _replayed(self) -> Iterator[None]:
-        assert self._random is not None
-        with forked_random(self._device):
-            set_random_state(self._random, self._device)
-            yield
 
 
 def filled(gradients: Sequence[Tensor | None], tensors: Sequence[Tensor], level: str = "") -> Tensors:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt._utils.part import as_part
 from lightning_dopt.compress.base import Codec
@@ -48,16 +50,8 @@ def dsoba(
     Source: Kong, Zhu, Lu, Huang, Yuan, "Decentralized Bilevel Optimization over Graphs: Loopless Algorithmic Update and
     Transient Iteration Complexity", arXiv 2402.03167.
     """
-    return _made(
-        "dsoba",
-        _DSGD,
-        topology,
-        theta,
-        codec,
-        sync_every,
-        (order, sweep, delta, difference),
-        auxiliary_lr,
-    )
+    numbers: tuple[Order, Sweep, float, Difference] = (order, sweep, delta, difference)
+    return _made("dsoba", _DSGD, topology, theta, codec, sync_every, numbers, auxiliary_lr)
 
 
 def sparkle(
@@ -98,9 +92,8 @@ def sparkle(
     Optimization", arXiv 2411.14166.
     """
     given = {"lower": lower, "auxiliary": auxiliary, "upper": upper}
-    levels = {name: level_of("sparkle", name, level) for name, level in given.items()}
     numbers: tuple[Order, Sweep, float, Difference] = (order, sweep, delta, difference)
-    return _made("sparkle", levels, topology, theta, codec, sync_every, numbers, auxiliary_lr)
+    return _made("sparkle", given, topology, theta, codec, sync_every, numbers, auxiliary_lr)
 
 
 def soba(theta: float = 0.3, order: Order = "second", auxiliary_lr: float | None = None) -> BilevelPlan:
@@ -158,14 +151,13 @@ def double_loop(
     check_int("double_loop", "lower_steps", lower_steps, 1)
     check_int("double_loop", "auxiliary_steps", auxiliary_steps, 1)
     given = {"lower": lower, "auxiliary": auxiliary, "upper": upper}
-    levels = {name: level_of("double_loop", name, level) for name, level in given.items()}
     numbers: tuple[Order, Sweep, float, Difference] = (order, "gauss_seidel", 1e-2, "central")
-    return _made("double_loop", levels, topology, theta, None, 1, numbers, auxiliary_lr, (lower_steps, auxiliary_steps))
+    return _made("double_loop", given, topology, theta, None, 1, numbers, auxiliary_lr, (lower_steps, auxiliary_steps))
 
 
 def _made(
     owner: str,
-    levels: dict[str, Level],
+    given: Mapping[str, LevelName | Level],
     topology: Topology | None,
     theta: float,
     codec: Codec | None,
@@ -174,6 +166,7 @@ def _made(
     auxiliary_lr: float | None,
     steps: tuple[int, int] = (1, 1),
 ) -> BilevelPlan:
+    levels = {name: level_of(owner, name, level) for name, level in given.items()}
     check_float(owner, "theta", theta, 0.0, 1.0, open_low=True)
     check_int(owner, "sync_every", sync_every, 1)
     check_directions(owner, *numbers, auxiliary_lr)

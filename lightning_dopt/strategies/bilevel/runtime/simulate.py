@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -62,15 +63,13 @@ class BilevelSimulation:
         self.lower_optimizers = [lower_optimizer(list(r.values())) for r in self.lower]
         self.upper_optimizers = [upper_optimizer(list(r.values())) for r in self.upper]
         self.engines = [
-            BilevelEngine(plan, self.lower[k], self.upper[k], world, self._lr(k)) for k, world in enumerate(self.worlds)
+            BilevelEngine(plan, self.lower[k], self.upper[k], world, partial(self._lr, k))
+            for k, world in enumerate(self.worlds)
         ]
 
-    def _lr(self, rank: int) -> Callable[[str], float]:
-        def lr(name: str) -> float:
-            optimizers = self.lower_optimizers if name in self.lower[rank] else self.upper_optimizers
-            return float(optimizers[rank].param_groups[0]["lr"])
-
-        return lr
+    def _lr(self, rank: int, name: str) -> float:
+        optimizers = self.lower_optimizers if name in self.lower[rank] else self.upper_optimizers
+        return float(optimizers[rank].param_groups[0]["lr"])
 
     def run(self, steps: int) -> BilevelSimulation:
         """Take ``steps`` steps of the upper level."""
