@@ -6,7 +6,7 @@ import os
 import sys
 import zlib
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import torch
@@ -136,11 +136,8 @@ def bars_on_terminals_only() -> Iterator[None]:
     """Keep the progress bars of ``transformers`` out of logs."""
     from transformers.utils import logging
 
-    hides = logging.is_progress_bar_enabled() and not sys.stderr.isatty()
-    if hides:
-        logging.disable_progress_bar()  # type: ignore[no-untyped-call]
-    try:
+    with ExitStack() as stack:
+        if logging.is_progress_bar_enabled() and not sys.stderr.isatty():
+            logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+            stack.callback(logging.enable_progress_bar)
         yield
-    finally:
-        if hides:
-            logging.enable_progress_bar()  # type: ignore[no-untyped-call]

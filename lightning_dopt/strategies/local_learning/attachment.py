@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 from torchmetrics import Metric
@@ -109,14 +108,10 @@ def give_optimizer_state(checkpoint: State, heads: Heads, state: State) -> None:
     ]
 
 
-def weights_device(module: LightningModule) -> torch.device:
-    """The device of a module's weights. Lightning sets ``module.device`` before it moves them, in ``configure_model`` already."""
-    return next((p.device for p in module.parameters() if not p.is_meta), module.device)
-
-
 def example_of(trainer: Trainer, module: LightningModule, replay: Replay) -> Tensor:
     """An input of the module's network: its ``example_input_array``, or two samples of the first training batch."""
-    device = weights_device(module)
+    # Lightning sets module.device before it moves the weights, in configure_model already.
+    device = next((p.device for p in module.parameters() if not p.is_meta), module.device)
     example = module.example_input_array
     example = example[0] if isinstance(example, tuple) and len(example) == 1 else example
     if not isinstance(example, Tensor):

@@ -99,11 +99,8 @@ class HubSimulation:
     def _start_phase(self, rank: int) -> None:
         if rank not in self.hub.alive:
             return
-        reference, version, steps = (
-            self.hub.reference[0].clone(),
-            self.hub.version,
-            self.hub.begin(rank, self.clock.now),
-        )
+        reference, version = self.hub.reference[0].clone(), self.hub.version
+        steps = self.hub.begin(rank, self.clock.now)
         if version:  # the first reference is not sent
             self.bytes[rank] += reference.nbytes
         down = self.link_seconds if version else 0.0

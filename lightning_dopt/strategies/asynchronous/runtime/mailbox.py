@@ -69,8 +69,7 @@ class MailboxSimulation(AsyncSimulation):
         """See :meth:`AsyncSimulation.apply_update`."""
         if node.gradients % self.every == 0:
             self._pull(node)
-        if u is not None:
-            node.x.add_(u)
+        super().apply_update(node, u)
         self._send(node)
 
     def _pull(self, node: VirtualNode) -> None:

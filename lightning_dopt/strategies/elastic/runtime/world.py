@@ -16,7 +16,6 @@ from torch import Tensor
 
 from lightning_dopt._utils.patch import default_environment
 from lightning_dopt.comm import groups
-from lightning_dopt.comm.link import LinkClock
 from lightning_dopt.comm.process_group import ProcessGroupWorld
 from lightning_dopt.comm.reminder import FIRST, Reminder
 from lightning_dopt.comm.world import SyncError, World
@@ -213,13 +212,12 @@ class ElasticWorld(ProcessGroupWorld):
 
     Args:
         members: The members; without them, set :attr:`members` before the first quorum.
-        clock: A virtual clock to advance with each operation.
     """
 
     continues = True
 
-    def __init__(self, members: Members | None = None, clock: LinkClock | None = None) -> None:
-        World.__init__(self, 0, 1, clock)  # not super(): torchft makes the process groups
+    def __init__(self, members: Members | None = None) -> None:
+        World.__init__(self, 0, 1)  # not super(): torchft makes the process groups
         if members is not None:
             self.members = members
 

@@ -114,16 +114,8 @@ class ShardCodecs(Part):
                 raise RefusalError("ShardCodecs(hops=2): needs parameters sharded over all ranks, without replicas")
             gather = PackedAllGather(self.weights, counter, index, _parts(group, size), size)
             shard.set_custom_all_gather(gather)
-            shard.set_custom_reduce_scatter(
-                PackedReduceScatter(
-                    self.gradients,
-                    counter,
-                    index,
-                    partial(_parts, group, size, trained=True),
-                    hops,
-                    replicas,
-                )
-            )
+            parts = partial(_parts, group, size, trained=True)
+            shard.set_custom_reduce_scatter(PackedReduceScatter(self.gradients, counter, index, parts, hops, replicas))
         return counter
 
     def _groups(self, mesh: Mesh | None) -> tuple[dist.ProcessGroup, dist.ProcessGroup] | None:

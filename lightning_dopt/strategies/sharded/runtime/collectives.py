@@ -82,7 +82,9 @@ class PackedAllGather(_Comm):
             with self.counter.sending(GATHERED if size == self.size else SECONDARY, sent):
                 _collective("all_gather_single", "all_gather_into_tensor")(output_tensor, input_tensor, group=group)
             return
-        check_parts(self.parts, input_tensor.numel())
+        numel, known = input_tensor.numel(), sum(n for n, _ in self.parts)
+        if known != numel:
+            raise RuntimeError(f"a message of fully_shard has {numel} elements, but its parameters have {known}")
         message = Message(self.compressor, self.parts, input_tensor.dtype)
         own = message.pack(input_tensor, self._seed(group.rank()))
         payloads = own.new_empty(size * own.numel())
@@ -204,10 +206,3 @@ class PackedReduceScatter(_Comm):
 def _collective(name: str, older: str) -> Callable[..., object]:
     """Get a collective by its name since torch 2.14, which warns about the older one, or by the older one."""
     return cast(Callable[..., object], getattr(dist, name, None) or getattr(dist, older))
-
-
-def check_parts(parts: Parts, numel: int) -> None:
-    """Raise ``RuntimeError`` if the length of a message differs from that of its parameters."""
-    known = sum(n for n, _ in parts)
-    if known != numel:
-        raise RuntimeError(f"a message of fully_shard has {numel} elements, but its parameters have {known}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -107,11 +107,9 @@ class Degrees:
         with patched(self, training=True):
             yield
 
-    @contextmanager
-    def backward(self, accumulating: bool) -> Iterator[None]:
+    def backward(self, accumulating: bool) -> AbstractContextManager[None]:
         """Within the block, a backward pass uses the copies; if more follow before the step, gradients stay in their groups."""
-        with patched(self, training=True, accumulating=accumulating):
-            yield
+        return patched(self, training=True, accumulating=accumulating)
 
     def flush(self) -> None:
         """Add the gradients of units that the last backward pass of a step has not used. Collective."""

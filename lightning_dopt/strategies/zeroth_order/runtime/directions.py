@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import lru_cache, partial
 
 import torch
 from torch import Tensor
@@ -118,27 +118,21 @@ class Weights:
         """
         for k, (tensor, (lr, decay)) in enumerate(zip(self.tensors, rates, strict=True)):
             own = [(key(seed, k), slope / self.density) for seed, slope in slopes.items() if slope]
+            self._in_blocks(tensor, partial(self._descend_block, own, lr, decay, k not in self._copied))
 
-            def step(
-                first: int,
-                block: Tensor,
-                own: list[tuple[int, float]] = own,
-                lr: float = lr,
-                decay: float = decay,
-                rounds: bool = k not in self._copied,
-            ) -> None:
-                wide = torch.promote_types(block.dtype, torch.float32)
-                gradient = torch.zeros(block.shape, dtype=wide, device=block.device)
-                for seed, slope in own:
-                    if self._takes(seed, first):
-                        gradient.add_(signs(seed, first, block.numel(), wide, block.device), alpha=slope)
-                if decay:
-                    block.mul_(1.0 - lr * decay)
-                block.sub_(gradient.mul_(lr))  # two operations: one with a factor rounds differently on some devices
-                if rounds:
-                    self._round(first, block)
-
-            self._in_blocks(tensor, step)
+    def _descend_block(
+        self, slopes: list[tuple[int, float]], lr: float, decay: float, rounds: bool, first: int, block: Tensor
+    ) -> None:
+        wide = torch.promote_types(block.dtype, torch.float32)
+        gradient = torch.zeros(block.shape, dtype=wide, device=block.device)
+        for seed, slope in slopes:
+            if self._takes(seed, first):
+                gradient.add_(signs(seed, first, block.numel(), wide, block.device), alpha=slope)
+        if decay:
+            block.mul_(1.0 - lr * decay)
+        block.sub_(gradient.mul_(lr))  # two operations: one with a factor rounds differently on some devices
+        if rounds:
+            self._round(first, block)
 
     def _in_blocks(self, tensor: Tensor, change: Callable[[int, Tensor], None]) -> None:
         """Call ``change(first, block)`` with a tensor's blocks, which it changes in place."""
