@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -86,6 +86,11 @@ class BoundDisplacement(BoundCorrection):
 def zeros(lanes: Collection[Lane]) -> list[Tensor]:
     """Create one flat tensor of zeros per lane, in the dtype of its messages."""
     return [torch.zeros(lane.numel, dtype=lane.message_dtype, device=lane.live.device) for lane in lanes]
+
+
+def numbered(**kinds: Sequence[Tensor]) -> dict[str, Tensor]:
+    """Name the tensors of each kind by their lanes, as a correction's state does: ``own0``, ``own1``, ..."""
+    return {f"{kind}{k}": tensor for kind, tensors in kinds.items() for k, tensor in enumerate(tensors)}
 
 
 def index(lanes: Collection[Lane], lane: Lane) -> int:

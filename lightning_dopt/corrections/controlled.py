@@ -10,8 +10,8 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
-from lightning_dopt.corrections.control_variate import fields, gradients, index, zeros
-from lightning_dopt.corrections.rounds import RoundCorrection, single_delta_sync
+from lightning_dopt.corrections.control_variate import fields, gradients, index, numbered, zeros
+from lightning_dopt.corrections.rounds import BoundParticipant, check_no_moments, single_delta_sync
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
@@ -67,36 +67,18 @@ class ControlVariate(Correction):
         return _BoundControlVariate(self.option, context)
 
 
-class Controlled(RoundCorrection):
-    """Keeps ``c_i`` and ``c`` and corrects every gradient with them.
+class _BoundControlVariate(BoundParticipant):
+    """Keeps ``c_i`` and ``c``, and replaces each gradient ``g`` by ``g - c_i + c``."""
 
-    Args:
-        context: The replica.
-    """
-
-    def __init__(self, context: Context) -> None:
-        super().__init__(context)
-        self.own, self.common = zeros(context.lanes), zeros(context.lanes)
-
-    def on_gradient(self, names: Collection[str]) -> None:
-        """Replace the gradient ``g`` by ``g - c_i + c``."""
-        commons = fields(self.context.lanes, self.common, names)
-        for (gradient, own), (_, common) in zip(gradients(self.context, self.own, names), commons, strict=True):
-            gradient.sub_(own).add_(common)
-
-    def state(self) -> dict[str, Tensor]:
-        """See :class:`BoundCorrection`."""
-        kept = {f"own{k}": t for k, t in enumerate(self.own)} | {f"common{k}": t for k, t in enumerate(self.common)}
-        return kept | {"rates": self.rates}
-
-
-class _BoundControlVariate(Controlled):
     slots = frozenset({"parameters", "tracker"})
     restarts = True
 
     def __init__(self, option: Option, context: Context) -> None:
-        super().__init__(context)
-        self.option = option
+        self.option, self.context = option, context
+        self.own, self.common = zeros(context.lanes), zeros(context.lanes)
+        self._names = [f.name for lane in context.lanes for f in lane.fields]
+        self.rates = torch.zeros(len(self._names), dtype=torch.float64)
+        """Sum of the learning rates in the current round, for each parameter."""
         self.seen = zeros(context.lanes) if option != "II" else []
         self.steps = torch.zeros(1, dtype=torch.int64)
         self.messages: list[Lane] = []
@@ -109,11 +91,24 @@ class _BoundControlVariate(Controlled):
         if self.seen and (self.option == "mean" or int(self.steps) == 0):
             for gradient, seen in gradients(self.context, self.seen, names):
                 seen.add_(gradient)
-        super().on_gradient(names)
+        commons = fields(self.context.lanes, self.common, names)
+        for (gradient, own), (_, common) in zip(gradients(self.context, self.own, names), commons, strict=True):
+            gradient.sub_(own).add_(common)
 
     def on_stepped(self) -> None:
-        super().on_stepped()
+        self.rates += torch.tensor([self.context.lr(name) for name in self._names], dtype=torch.float64)
         self.steps += 1
+
+    def _rates_of(self, lane: Lane) -> Tensor:
+        k = index(self.context.lanes, lane)
+        start = sum(len(other.fields) for other in self.context.lanes[:k])
+        return self.rates[start : start + len(lane.fields)]
+
+    def _per_rate(self, lane: Lane, change: Tensor) -> Tensor:
+        """Divide ``change`` in place by the summed learning rates, which gives the mean gradient; zero where they are zero."""
+        for part, rate in zip(lane.views(change), self._rates_of(lane).tolist(), strict=True):
+            part.mul_(1.0 / rate if rate > 0 else 0.0)
+        return change
 
     def publish(self, slot: str, lane: Lane, message: Tensor) -> None:
         if slot != "parameters" or not self.contributes:
@@ -121,8 +116,8 @@ class _BoundControlVariate(Controlled):
         k = index(self.context.lanes, lane)
         change = self.messages[index(self.messages, lane)].live
         if self.option == "II":
-            self.check_no_moments(_ADVICE)
-            self.per_rate(lane, change.copy_(message)).sub_(self.common[k])
+            check_no_moments(self.context, self._names[0], _ADVICE)
+            self._per_rate(lane, change.copy_(message)).sub_(self.common[k])
         else:
             count = max(1, int(self.steps)) if self.option == "mean" else 1
             torch.div(self.seen[k], count, out=change).sub_(self.own[k])
@@ -130,7 +125,7 @@ class _BoundControlVariate(Controlled):
     def on_applied(self, slot: str, lane: Lane, sent: Tensor, new: Tensor, steps: int) -> None:
         k = index(self.context.lanes, lane)
         if slot == "parameters":
-            self.end_round(lane)
+            self._rates_of(lane).zero_()
             return
         self.common[k].add_(new, alpha=self.share)
         if self.contributes:
@@ -140,4 +135,5 @@ class _BoundControlVariate(Controlled):
         self.steps.zero_()
 
     def state(self) -> dict[str, Tensor]:
-        return super().state() | {f"seen{k}": t for k, t in enumerate(self.seen)} | {"steps": self.steps}
+        kept = numbered(own=self.own, common=self.common) | {"rates": self.rates}
+        return kept | numbered(seen=self.seen) | {"steps": self.steps}

@@ -9,8 +9,9 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.corrections.ascend import Ascend
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
-from lightning_dopt.corrections.control_variate import zeros
+from lightning_dopt.corrections.control_variate import numbered, zeros
 from lightning_dopt.corrections.loss_weights import LossWeights
+from lightning_dopt.corrections.two_gradients import BoundExcursion
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
@@ -92,20 +93,19 @@ class Extragradient(Correction):
         return _BoundExtragradient(self.tau, self.step, context)
 
 
-class _BoundExtragradient(BoundCorrection):
+class _BoundExtragradient(BoundExcursion):
     slots = frozenset({"reference", "gradients"})
     passes = 2
 
     def __init__(self, tau: float, step: float | None, context: Context) -> None:
         self.tau, self.step, self.context = tau, step, context
         self.w = [lane.live.detach().to(lane.message_dtype, copy=True) for lane in context.lanes]
-        self.bar, self.own = zeros(context.lanes), zeros(context.lanes)
+        self.home, self.own = zeros(context.lanes), zeros(context.lanes)
         self.mean: list[Tensor] = []  # F(w), written by the sync of the reference
         self.own_of = {
             f.name: f.of(flat) for lane, flat in zip(context.lanes, self.own, strict=True) for f in lane.fields
         }
         self.mean_of: dict[str, Tensor] = {}
-        self.moved = False
 
     def prepare(self, slot: str, lanes: list[Lane]) -> None:
         if slot == "reference":
@@ -126,19 +126,13 @@ class _BoundExtragradient(BoundCorrection):
         self._extrapolate()
 
     def _extrapolate(self) -> None:
-        """Compute ``zbar`` and move the parameters to ``zh``."""
+        """Compute ``zbar``, which the step starts from, and move the parameters to ``zh``."""
         self.moved = True
-        for lane, bar, w in zip(self.context.lanes, self.bar, self.w, strict=True):
+        for lane, bar, w in zip(self.context.lanes, self.home, self.w, strict=True):
             bar.copy_(lane.live).lerp_(w, 1.0 - self.tau)  # exactly z where w = z
             for field, ahead, base in zip(lane.fields, lane.views(lane.live), lane.views(bar), strict=True):
                 rate = self.step if self.step is not None else self.context.lr(field.name)
                 ahead.copy_(base.sub(self.mean_of[field.name], alpha=rate))
-
-    def restore(self, names: Collection[str]) -> None:
-        if self.moved:
-            self.moved = False
-            for lane, bar in zip(self.context.lanes, self.bar, strict=True):
-                lane.live.copy_(bar)
 
     def publish(self, slot: str, lane: Lane, message: Tensor) -> None:
         for field, part in zip(lane.fields, lane.views(message), strict=True):
@@ -155,9 +149,5 @@ class _BoundExtragradient(BoundCorrection):
             for field, part in zip(lane.fields, lane.views(lane.live), strict=True):
                 part.add_(self.mean_of[field.name])
 
-    def scratch(self) -> list[Tensor]:
-        return self.bar
-
     def state(self) -> dict[str, Tensor]:
-        kinds = {"w": self.w, "own": self.own, "mean": self.mean}
-        return {f"{kind}{k}": t for kind, tensors in kinds.items() for k, t in enumerate(tensors)}
+        return numbered(w=self.w, own=self.own, mean=self.mean)

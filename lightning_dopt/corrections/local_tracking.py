@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
-from lightning_dopt.corrections.control_variate import fields, gradients, index, zeros
+from lightning_dopt.corrections.control_variate import fields, gradients, index, numbered, zeros
 from lightning_dopt.corrections.exact_diffusion import single_value_sync
 from lightning_dopt.corrections.gradient_tracking import check_sums
 from lightning_dopt.errors import RefusalError
@@ -59,9 +59,8 @@ class _BoundLocalTracking(BoundCorrection):
         self.steps = torch.zeros(1, dtype=torch.int64)
 
     def on_gradient(self, names: Collection[str]) -> None:
-        for (gradient, c), (_, total) in zip(
-            gradients(self.context, self.c, names), fields(self.context.lanes, self.total, names), strict=True
-        ):
+        totals = fields(self.context.lanes, self.total, names)
+        for (gradient, c), (_, total) in zip(gradients(self.context, self.c, names), totals, strict=True):
             total.add_(gradient)
             gradient.add_(c)
 
@@ -80,6 +79,4 @@ class _BoundLocalTracking(BoundCorrection):
             self.steps.zero_()
 
     def state(self) -> dict[str, Tensor]:
-        return {f"{kind}{k}": t for kind, ts in (("c", self.c), ("g", self.total)) for k, t in enumerate(ts)} | {
-            "steps": self.steps
-        }
+        return numbered(c=self.c, g=self.total) | {"steps": self.steps}

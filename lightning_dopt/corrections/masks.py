@@ -12,7 +12,7 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.corrections.ascend import Ascend
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
-from lightning_dopt.corrections.control_variate import fields, index, zeros
+from lightning_dopt.corrections.control_variate import fields, index, numbered, zeros
 from lightning_dopt.corrections.loss_weights import LossWeights
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane, real
@@ -170,8 +170,7 @@ class _BoundMask(BoundCorrection):
             lane.live.copy_(torch.where(outside, frozen, lane.live))
 
     def state(self) -> dict[str, Tensor]:
-        kinds = {"positions": self.positions, "outside": self.outside, "frozen": self.frozen}
-        return {f"{kind}{k}": t for kind, tensors in kinds.items() for k, t in enumerate(tensors)}
+        return numbered(positions=self.positions, outside=self.outside, frozen=self.frozen)
 
 
 class _BoundFisher(_BoundMask):
@@ -215,7 +214,7 @@ class _BoundFisher(_BoundMask):
         return changed
 
     def state(self) -> dict[str, Tensor]:
-        return super().state() | {f"scores{k}": t for k, t in enumerate(self.scores)}
+        return super().state() | numbered(scores=self.scores)
 
 
 def count(ratio: float, d: int) -> int:

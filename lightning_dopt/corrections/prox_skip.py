@@ -14,6 +14,8 @@ from lightning_dopt.flat.slots import Lane
 from lightning_dopt.sync.apply import Blocking
 from lightning_dopt.sync.schedules import Bernoulli, Every
 
+_ADVICE = "ProxSkip: computes gradients from changes of the weights; use SGD without momentum"
+
 
 class ProxSkip(Correction):
     """ProxSkip: local steps with ``g - h_i``, where the control variate ``h_i`` is updated at each sync.
@@ -44,13 +46,7 @@ class ProxSkip(Correction):
     def check(self, plan: PlanLike) -> None:
         """See :meth:`Correction.check`."""
         mixing = self._sync(plan)
-        plain = (
-            mixing is not None
-            and mixing.signal == "value"
-            and isinstance(mixing.codec, Identity)
-            and mixing.outer is None
-        )
-        if mixing is None or not plain or mixing.apply != Blocking():
+        if mixing is None or not _is_plain(mixing):
             raise RefusalError(
                 "ProxSkip: needs one sync of the parameters with signal='value', codec=Identity(), no outer and apply=Blocking()"
             )
@@ -70,11 +66,7 @@ class ProxSkip(Correction):
 
     def suits(self, momentum: bool, adaptive: bool) -> str | None:
         """See :meth:`Correction.suits`."""
-        return (
-            "ProxSkip: computes gradients from changes of the weights; use SGD without momentum"
-            if momentum or adaptive
-            else None
-        )
+        return _ADVICE if momentum or adaptive else None
 
     @staticmethod
     def _sync(plan: PlanLike) -> SyncLike | None:
@@ -84,6 +76,11 @@ class ProxSkip(Correction):
     def bind(self, context: Context) -> BoundCorrection:
         """See :meth:`Correction.bind`."""
         return _BoundProxSkip(self.p, self.l1, context)
+
+
+def _is_plain(sync: SyncLike) -> bool:
+    sends_exact_values = sync.signal == "value" and isinstance(sync.codec, Identity)
+    return sends_exact_values and sync.outer is None and sync.apply == Blocking()
 
 
 class _BoundProxSkip(BoundControlVariate):

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_choice, check_float
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
-from lightning_dopt.corrections.control_variate import fields, index, zeros
-from lightning_dopt.corrections.rounds import single_delta_sync
+from lightning_dopt.corrections.control_variate import fields, index, numbered, zeros
+from lightning_dopt.corrections.rounds import BoundParticipant, single_delta_sync
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
@@ -43,23 +43,19 @@ class Proximal(Correction):
         return _BoundProximal(self.mu, context)
 
 
-class _BoundProximal(BoundCorrection):
+class _BoundProximal(BoundParticipant):
     slots = frozenset({"parameters"})
     restarts = True
 
     def __init__(self, mu: float, context: Context) -> None:
         self.mu, self.context = mu, context
         self.agreed = [lane.live.detach().to(lane.message_dtype, copy=True) for lane in context.lanes]
-        self.contributes, self.share = True, 1.0
 
     def on_gradient(self, names: Collection[str]) -> None:
         for field, agreed in fields(self.context.lanes, self.agreed, names):
             p = self.context.parameters[field.name]
             if p.grad is not None:
                 p.grad.add_(p.detach() - agreed, alpha=self.mu)
-
-    def on_round(self, slot: str, lane: Lane, contributes: bool, share: float) -> None:
-        self.contributes, self.share = contributes, share
 
     def on_applied(self, slot: str, lane: Lane, sent: Tensor, new: Tensor, steps: int) -> None:
         self.agreed[index(self.context.lanes, lane)].copy_(new)
@@ -70,7 +66,7 @@ class _BoundProximal(BoundCorrection):
             agreed.copy_(lane.live)
 
     def state(self) -> dict[str, Tensor]:
-        return {f"agreed{k}": t for k, t in enumerate(self.agreed)}
+        return numbered(agreed=self.agreed)
 
 
 class DualProximal(Correction):
@@ -138,8 +134,7 @@ class _BoundDualProximal(_BoundProximal):
             result.add_(mean)
 
     def state(self) -> dict[str, Tensor]:
-        kept = {f"h{k}": t for k, t in enumerate(self.h)} | {f"mean{k}": t for k, t in enumerate(self.mean)}
-        return super().state() | kept
+        return super().state() | numbered(h=self.h, mean=self.mean)
 
 
 class ConsensusADMM(Correction):
@@ -201,4 +196,4 @@ class _BoundADMM(_BoundProximal):
         super().on_applied(slot, lane, sent, new, steps)
 
     def state(self) -> dict[str, Tensor]:
-        return super().state() | {f"u{k}": t for k, t in enumerate(self.u)}
+        return super().state() | numbered(u=self.u)

@@ -12,8 +12,8 @@ from lightning_dopt._utils.random import key
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
-from lightning_dopt.corrections.control_variate import fields, gradients, index, zeros
-from lightning_dopt.corrections.rounds import single_delta_sync
+from lightning_dopt.corrections.control_variate import fields, gradients, index, numbered, zeros
+from lightning_dopt.corrections.rounds import BoundParticipant, single_delta_sync
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 
@@ -70,7 +70,7 @@ class RobustADMM(Correction):
         return _BoundRobustADMM(self, context)
 
 
-class _BoundRobustADMM(BoundCorrection):
+class _BoundRobustADMM(BoundParticipant):
     slots = RobustADMM.slots
     temporaries = 2
 
@@ -84,7 +84,6 @@ class _BoundRobustADMM(BoundCorrection):
         self.rounds = torch.zeros(len(context.lanes), dtype=torch.int64)
         self.begins = torch.zeros(1, dtype=torch.bool)
         """Whether the next step is the first of a round."""
-        self.contributes, self.share = True, 1.0
         # In the continual form the server would need a new message of each client.
         self.restarts = not options.continual
 
@@ -108,9 +107,6 @@ class _BoundRobustADMM(BoundCorrection):
             gradients(self.context, self.dual, names), weights, targets, strict=True
         ):
             gradient.add_(x - target - dual, alpha=self.options.rho)
-
-    def on_round(self, slot: str, lane: Lane, contributes: bool, share: float) -> None:
-        self.contributes, self.share = contributes, share
 
     def publish(self, slot: str, lane: Lane, message: Tensor) -> None:
         k = index(self.context.lanes, lane)
@@ -138,6 +134,5 @@ class _BoundRobustADMM(BoundCorrection):
         self.begins.fill_(True)
 
     def state(self) -> dict[str, Tensor]:
-        kinds = {"own": self.own, "target": self.target, "last": self.last, "dual": self.dual}
-        kept = {f"{kind}{k}": t for kind, tensors in kinds.items() for k, t in enumerate(tensors)}
+        kept = numbered(own=self.own, target=self.target, last=self.last, dual=self.dual)
         return kept | {"rounds": self.rounds, "begins": self.begins}

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from torch import Tensor
 
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
-from lightning_dopt.corrections.control_variate import gradients, index, zeros
+from lightning_dopt.corrections.control_variate import gradients, index, numbered, zeros
 from lightning_dopt.corrections.exact_diffusion import single_value_sync
 from lightning_dopt.corrections.gradient_tracking import check_sums
 from lightning_dopt.errors import RefusalError
@@ -85,4 +85,4 @@ class _BoundRobustTracking(BoundCorrection):
         self.mixed[index(self.context.lanes, lane)].copy_(lane.live)
 
     def state(self) -> dict[str, Tensor]:
-        return {f"{kind}{k}": t for kind, ts in (("s", self.s), ("m", self.mixed)) for k, t in enumerate(ts)}
+        return numbered(s=self.s, m=self.mixed)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection
 
 import torch
-from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction
 from lightning_dopt.corrections.control_variate import zeros
+from lightning_dopt.corrections.two_gradients import BoundExcursion
 
 
 class SAM(Correction):
@@ -40,20 +40,14 @@ class SAM(Correction):
         return _BoundSAM(self.rho, context)
 
 
-class _BoundSAM(BoundCorrection):
+class _BoundSAM(BoundExcursion):
     def __init__(self, rho: float, context: Context) -> None:
         self.rho, self.context = rho, context
         self.passes = 2 if rho > 0 else 1
-        self.before = zeros(context.lanes) if rho > 0 else []
-        self.moved = False
-
-    def scratch(self) -> list[Tensor]:
-        return self.before
+        self.home = zeros(context.lanes) if rho > 0 else []
 
     def perturb(self, names: Collection[str]) -> None:
-        self.moved = True
-        for lane, before in zip(self.context.lanes, self.before, strict=True):
-            before.copy_(lane.live)
+        super().perturb(names)
         params = [p for name in names if (p := self.context.parameters[name]).grad is not None]
         grads = [p.grad for p in params if p.grad is not None]
         if not grads:
@@ -62,10 +56,3 @@ class _BoundSAM(BoundCorrection):
         scale = torch.where(torch.isfinite(norm), self.rho / (norm + 1e-12), torch.zeros_like(norm))
         for p, g in zip(params, grads, strict=True):
             p.add_(torch.nan_to_num(g) * scale)
-
-    def restore(self, names: Collection[str]) -> None:
-        if not self.moved:
-            return
-        self.moved = False
-        for lane, before in zip(self.context.lanes, self.before, strict=True):
-            lane.live.copy_(before)

@@ -10,8 +10,8 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.compress.base import Compressor
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
-from lightning_dopt.corrections.control_variate import gradients, index, zeros
-from lightning_dopt.corrections.rounds import check_no_moments
+from lightning_dopt.corrections.control_variate import gradients, index, numbered, zeros
+from lightning_dopt.corrections.rounds import BoundParticipant, check_no_moments
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.sync.apply import Blocking
@@ -78,7 +78,7 @@ class Scaffold(Correction):
         return _BoundScaffold(self.alpha, self.beta, context)
 
 
-class _BoundScaffold(BoundCorrection):
+class _BoundScaffold(BoundParticipant):
     slots = Scaffold.slots
     needs_own = True
     restarts = True
@@ -88,7 +88,6 @@ class _BoundScaffold(BoundCorrection):
         self.own, self.mean = zeros(context.lanes), zeros(context.lanes)
         self.learnt = zeros(context.lanes) if beta < 1 else []
         self.rates = torch.zeros(len(context.parameters), dtype=torch.float64)
-        self.contributes, self.share = True, 1.0
         self._place = {name: k for k, name in enumerate(context.parameters)}
 
     def on_gradient(self, names: Collection[str]) -> None:
@@ -100,9 +99,6 @@ class _BoundScaffold(BoundCorrection):
     def on_stepped(self) -> None:
         for name, k in self._place.items():
             self.rates[k] += self.context.lr(name)
-
-    def on_round(self, slot: str, lane: Lane, contributes: bool, share: float) -> None:
-        self.contributes, self.share = contributes, share
 
     def publish(self, slot: str, lane: Lane, message: Tensor) -> None:
         if not self.contributes:
@@ -133,6 +129,4 @@ class _BoundScaffold(BoundCorrection):
             self.rates[place] = 0.0
 
     def state(self) -> dict[str, Tensor]:
-        kinds = {"own": self.own, "mean": self.mean, "learnt": self.learnt}
-        flats = {f"{kind}{k}": t for kind, held in kinds.items() for k, t in enumerate(held)}
-        return flats | {"rates": self.rates}
+        return numbered(own=self.own, mean=self.mean, learnt=self.learnt) | {"rates": self.rates}

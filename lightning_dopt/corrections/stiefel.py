@@ -140,9 +140,9 @@ class _BoundStiefel(BoundCorrection):
                 p.grad.copy_(tangent(p.detach(), p.grad))
 
     def publish(self, slot: str, lane: Lane, message: Tensor) -> None:
-        if slot == "parameters":
-            for name in self._of(lane):
-                self.pending[self.index[name]] = 1
+        for field in lane.fields:
+            if slot == "parameters" and field.name in self.index:
+                self.pending[self.index[field.name]] = 1
 
     def on_stepped(self) -> None:
         for name, k in self.index.items():
@@ -165,9 +165,6 @@ class _BoundStiefel(BoundCorrection):
             self.lost[field.name].zero_()
             self.pending[self.index[field.name]] = 0
             here.copy_(polar(here, self.method))
-
-    def _of(self, lane: Lane) -> list[str]:
-        return [field.name for field in lane.fields if field.name in self.index]
 
     def state(self) -> dict[str, Tensor]:
         return {"travelling": self.pending} | {f"lost.{name}": t for name, t in self.lost.items()}

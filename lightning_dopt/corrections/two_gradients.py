@@ -10,7 +10,7 @@ from torch import Tensor
 from lightning_dopt._utils.checks import check_float
 from lightning_dopt.corrections.ascend import Ascend
 from lightning_dopt.corrections.base import BoundCorrection, Context, Correction, PlanLike
-from lightning_dopt.corrections.control_variate import fields, gradients, index, zeros
+from lightning_dopt.corrections.control_variate import fields, gradients, index, numbered, zeros
 from lightning_dopt.corrections.loss_weights import LossWeights
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Lane, real
@@ -135,7 +135,33 @@ class VarianceReduction(Correction):
         return _BoundVarianceReduction(self.weight, self.offset, context)
 
 
-class _TwoPoints(BoundCorrection):
+class BoundExcursion(BoundCorrection):
+    """Moves the weights to take a gradient elsewhere, and puts them back before the step."""
+
+    context: Context
+    home: list[Tensor]
+    """The weights of each lane that the step starts from."""
+    moved = False
+
+    def perturb(self, names: Collection[str]) -> None:
+        """Keep the weights, which a subclass then moves."""
+        self.moved = True
+        for lane, home in zip(self.context.lanes, self.home, strict=True):
+            home.copy_(lane.live)
+
+    def restore(self, names: Collection[str]) -> None:
+        """See :class:`BoundCorrection`."""
+        if self.moved:
+            self.moved = False
+            for lane, home in zip(self.context.lanes, self.home, strict=True):
+                lane.live.copy_(home)
+
+    def scratch(self) -> list[Tensor]:
+        """See :class:`BoundCorrection`."""
+        return self.home
+
+
+class _TwoPoints(BoundExcursion):
     """Keeps the weights and gradients of the first pass while the second one runs."""
 
     passes = 2
@@ -143,8 +169,7 @@ class _TwoPoints(BoundCorrection):
 
     def __init__(self, context: Context) -> None:
         self.context = context
-        self.before, self.first = zeros(context.lanes), zeros(context.lanes)
-        self.moved = False
+        self.home, self.first = zeros(context.lanes), zeros(context.lanes)
 
     def of(self, flats: list[Tensor], names: Collection[str]) -> Iterator[Tensor]:
         """Iterate over the slices of flat buffers that belong to the named parameters."""
@@ -155,20 +180,12 @@ class _TwoPoints(BoundCorrection):
         return self.of([lane.live for lane in self.context.lanes], names)
 
     def perturb(self, names: Collection[str]) -> None:
-        self.moved = True
-        for lane, before, first in zip(self.context.lanes, self.before, self.first, strict=True):
-            before.copy_(lane.live)
+        super().perturb(names)
+        for lane, first in zip(self.context.lanes, self.first, strict=True):
             publish_gradients(self.context, lane, first)
 
-    def restore(self, names: Collection[str]) -> None:
-        if not self.moved:
-            return
-        self.moved = False
-        for lane, before in zip(self.context.lanes, self.before, strict=True):
-            lane.live.copy_(before)
-
     def scratch(self) -> list[Tensor]:
-        return self.before + self.first
+        return self.home + self.first
 
 
 class _BoundRegularization(_TwoPoints):
@@ -231,5 +248,4 @@ class _BoundVarianceReduction(_TwoPoints):
             old.copy_(now)
 
     def state(self) -> dict[str, Tensor]:
-        kinds = {"old": self.old, "estimate": self.estimate}
-        return {f"{kind}{k}": t for kind, ts in kinds.items() for k, t in enumerate(ts)} | {"steps": self.steps}
+        return numbered(old=self.old, estimate=self.estimate) | {"steps": self.steps}
