@@ -117,6 +117,12 @@ def tiles(d: int, block: int, device: torch.device, start: int = 0) -> Iterator[
         yield whole, d, d - whole
 
 
+def row_tiles(flat: Tensor, block: int, skip: int = 0) -> Iterator[tuple[int, int, int, slice]]:
+    """Yield the :func:`tiles` of a vector after its first ``skip`` blocks, each with its rows: the numbers of its blocks."""
+    for first, last, width in tiles(flat.numel(), block, flat.device, skip * block):
+        yield first, last, width, slice(first // block, -(-last // block))
+
+
 def in_tiles(*tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
     """Iterate over the same stretches of vectors, for elementwise work in several passes; other tensors come whole."""
     first = tensors[0]
@@ -170,17 +176,15 @@ def add_scaled(
     start = row * block
     if row:
         fused.run(loop, flat[:start].view(row, block), codes[:start].view(row, block), factors[:row])
-    for first, last, width in tiles(flat.numel(), block, flat.device, start):
-        rows = (last - first) // width
+    for first, last, width, rows in row_tiles(flat, block, row):
         part = span(codes, first, last)
-        numbers = (part if meaning is None else meaning(part)).view(rows, width)
-        values = scratch.resize_(last - first).view(rows, width)
+        numbers = (part if meaning is None else meaning(part)).view(-1, width)
+        values = scratch.resize_(last - first).view(-1, width)
         # An accelerator converts integers within the product, which saves a pass over its memory.
         if flat.is_cpu or numbers.dtype != torch.int8:
             numbers = values.copy_(numbers)
-        torch.mul(numbers, factors[row : row + rows, None], out=values)
+        torch.mul(numbers, factors[rows, None], out=values)
         span(flat, first, last).add_(scratch)
-        row += rows
 
 
 def pack_bits(bits: Tensor) -> Tensor:

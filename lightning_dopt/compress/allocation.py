@@ -105,15 +105,10 @@ class RankAllocation(Allocation):
     """The state of a :class:`MeanRank`. It measures the mean of all messages, not this rank's."""
 
     budget: MeanRank
-
-    def __init__(
-        self, budget: MeanRank, shapes: Sequence[Shape], share: float = 1.0, scale: Scale | None = None
-    ) -> None:
-        super().__init__(budget, shapes, share, scale)
-        self.history: list[float] = []
-        """The ranks of the last mean messages."""
-        self.reduction = 1.0
-        """``(r_1 - r) / r_1`` for the rank ``r`` of the last message sent; 1 until the window is full."""
+    history: Sequence[float] = ()
+    """The ranks of the last mean messages."""
+    reduction = 1.0
+    """``(r_1 - r) / r_1`` for the rank ``r`` of the last message sent; 1 until the window is full."""
 
     @property
     def entries(self) -> int:

@@ -250,13 +250,9 @@ class Room:
         """Write these contributions and means to the buffers, and return the buffers."""
         for place, mean in zip(self.means, means, strict=True):
             place.copy_(mean)
-        for k in range(len(owns)):
-            self.put(k, owns[k])
+        for k, own in enumerate(owns):
+            self.put_each([k], [own])
         return list(self.owns), list(self.means)
-
-    def put(self, k: int, own: Tensor) -> None:
-        """Write this rank's contribution to tensor ``k``."""
-        self.put_each([k], [own])
 
     def put_each(self, indices: Sequence[int], owns: Sequence[Tensor]) -> None:
         """Write its contributions to several tensors, in few launches."""

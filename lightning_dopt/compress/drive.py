@@ -114,8 +114,8 @@ def _hadamard(x: Tensor, scratch: Tensor | None = None) -> Tensor:
     a = 1 << (width.bit_length() // 2)
     b = width // a
     half = (torch.empty_like(x) if scratch is None else scratch).view(rows, a, b)
-    matmul(x.view(-1, b), _sylvester(b, x.device), out=half.view(-1, b))
-    matmul(_sylvester(a, x.device).expand(rows, a, a), half, out=x.view(rows, a, b))
+    matmul(x.view(-1, b), sylvester(b, x.device), out=half.view(-1, b))
+    matmul(sylvester(a, x.device).expand(rows, a, a), half, out=x.view(rows, a, b))
     return x
 
 
@@ -126,9 +126,9 @@ def _rotated_bytes() -> Tensor:
 
 
 @lru_cache(maxsize=32)
-def _sylvester(n: int, device: torch.device) -> Tensor:
+def sylvester(n: int, device: torch.device) -> Tensor:
     """The Hadamard matrix of a power of two."""
     if n == 1:
         return torch.ones(1, 1, dtype=torch.float32, device=device)
-    half = _sylvester(n // 2, device)
+    half = sylvester(n // 2, device)
     return torch.vstack([torch.hstack([half, half]), torch.hstack([half, -half])])

@@ -17,6 +17,7 @@ from lightning_dopt.compress._wire import (
     block_count,
     pack_nibbles,
     peaks,
+    row_tiles,
     section,
     tile_of,
     tiles,
@@ -88,10 +89,8 @@ class FP8(FlatCompressor):
         """Scales, then elements."""
         blocks, top = block_count(flat.shape, self.block), torch.finfo(self._dtype).max
         payload = torch.empty(self.payload_bytes(flat.shape), dtype=torch.uint8, device=flat.device)
-        scales, codes = (
-            flat.new_empty(blocks, dtype=torch.float32),
-            payload[self._scale_bytes * blocks :].view(self._dtype),
-        )
+        scales = flat.new_empty(blocks, dtype=torch.float32)
+        codes = payload[self._scale_bytes * blocks :].view(self._dtype)
         scratch = torch.empty(0, dtype=torch.float32, device=flat.device)
         row = fused.rows_of(flat, self.block)
         start = row * self.block
@@ -99,14 +98,12 @@ class FP8(FlatCompressor):
             x, scale = flat[:start].view(row, self.block), scales[:row]
             scale.copy_(self._scales(peaks(x, scale, None), top))
             fused.run(fused.cast, x, scale.reciprocal(), codes[:start].view_as(x))
-        for first, last, width in tiles(flat.numel(), self.block, flat.device, start):
-            rows = (last - first) // width
-            x, scale = flat[first:last].view(rows, width), scales[row : row + rows]
-            values = scratch.resize_(last - first).view(rows, width)
+        for first, last, width, rows in row_tiles(flat, self.block, row):
+            x, scale = flat[first:last].view(-1, width), scales[rows]
+            values = scratch.resize_(last - first).view(-1, width)
             scale.copy_(self._scales(peaks(x, scale, values), top))
             # The largest is at most a rounding error above the top, and becomes the top.
             codes[first:last] = torch.mul(x, scale.reciprocal()[:, None], out=values).view(-1)
-            row += rows
         payload[: self._scale_bytes * blocks] = self._scales_to_bytes(scales)
         return payload
 
@@ -265,20 +262,16 @@ class E3M0(Blockwise):
 
     def pack(self, flat: Tensor, seed: int) -> Tensor:
         """Scales, then nibbles."""
-        blocks = block_count(flat.shape, self.block)
         payload = torch.empty(self.payload_bytes(flat.shape), dtype=torch.uint8, device=flat.device)
-        scales = section(payload, 0, blocks, torch.float32)
+        scales, packed = self._sections(payload, flat)
         codes = torch.empty(flat.numel(), dtype=torch.int8, device=flat.device)
         dither = Dither(seed, flat.device) if self.stochastic else None
-        scratch, gaps = (
-            torch.empty(0, dtype=torch.float32, device=flat.device),
-            torch.empty(0, dtype=torch.int32, device=flat.device),
-        )
+        scratch = torch.empty(0, dtype=torch.float32, device=flat.device)
+        gaps = torch.empty_like(scratch, dtype=torch.int32)
         row = self._pack_compiled(flat, scales, codes, dither)
-        for first, last, width in tiles(flat.numel(), self.block, flat.device, row * self.block):
-            rows = (last - first) // width
-            x, scale = flat[first:last].view(rows, width), scales[row : row + rows]
-            values = scratch.resize_(last - first).view(rows, width)
+        for first, last, width, rows in row_tiles(flat, self.block, row):
+            x, scale = flat[first:last].view(-1, width), scales[rows]
+            values = scratch.resize_(last - first).view(-1, width)
             peaks(x, scale, values).clamp_(min=SMALLEST_STEP)
             bits = torch.mul(x, scale.reciprocal()[:, None], out=values).view(-1).view(torch.int32)
             # The distance between the levels around each element: its own power of two, at least the lowest.
@@ -289,8 +282,7 @@ class E3M0(Blockwise):
             # At this distance from zero, floats are as far apart as the levels, so adding rounds.
             flatly.add_(gap, alpha=fused.FAR).sub_(gap, alpha=fused.FAR).mul_(2.0**-120)
             _signed_exponents(bits, codes[first:last])
-            row += rows
-        pack_nibbles(codes, payload[4 * blocks :])
+        pack_nibbles(codes, packed)
         return payload
 
     def _pack_compiled(self, flat: Tensor, scales: Tensor, codes: Tensor, dither: Dither | None) -> int:
@@ -315,9 +307,8 @@ class E3M0(Blockwise):
 
     def unpack_add(self, payload: Tensor, flat: Tensor, weight: float, seed: int) -> None:
         """Add scale times power; the unused code -8 decodes as -7."""
-        blocks = block_count(flat.shape, self.block)
-        codes = unpack_nibbles(payload[4 * blocks :], flat.numel()).clamp_(min=-7)
-        scales = section(payload, 0, blocks, torch.float32)
+        scales, packed = self._sections(payload, flat)
+        codes = unpack_nibbles(packed, flat.numel()).clamp_(min=-7)
         add_scaled(flat, codes, scales, self.block, weight, self._floats, fused.add_e3m0)
 
     @staticmethod

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.compress._codes import code_bytes, pack_codes, pack_trits, unpack_codes, unpack_trits
-from lightning_dopt.compress._wire import add_scaled, block_count, pack_nibbles, peaks, section, unpack_nibbles
+from lightning_dopt.compress._wire import add_scaled, block_count, pack_nibbles, peaks, unpack_nibbles
 from lightning_dopt.compress.base import Shape, numel
 from lightning_dopt.compress.quantize import SMALLEST_STEP, Blockwise
 from lightning_dopt.errors import RefusalError
@@ -81,15 +81,14 @@ class QSGD(Blockwise):
 
     def unpack_add(self, payload: Tensor, flat: Tensor, weight: float, seed: int) -> None:
         """Add step times code."""
-        blocks = block_count(flat.shape, self.block)
-        packed = payload[4 * blocks :]
+        steps, packed = self._sections(payload, flat)
         if self.bits == 8:
             codes = packed.view(torch.int8)
         elif self.bits == 4:
             codes = unpack_nibbles(packed, flat.numel())
         else:
             codes = unpack_codes(packed, flat.numel(), self.bits).sub_(self.levels)
-        add_scaled(flat, codes, section(payload, 0, blocks, torch.float32), self.block, weight)
+        add_scaled(flat, codes, steps, self.block, weight)
 
     def _steps(self, x: Tensor, step: Tensor, scratch: Tensor | None) -> None:
         _norms(x, step, scratch).clamp_(max=_LARGEST_NORM).div_(self.levels).clamp_(min=SMALLEST_STEP)
@@ -148,9 +147,9 @@ class TernGrad(Blockwise):
         Raises:
             ValueError: a byte that encodes no five digits.
         """
-        blocks = block_count(flat.shape, self.block)
-        digits = unpack_trits(self, payload[4 * blocks :], flat.numel()).sub_(1)
-        add_scaled(flat, digits, section(payload, 0, blocks, torch.float32), self.block, weight)
+        steps, packed = self._sections(payload, flat)
+        digits = unpack_trits(self, packed, flat.numel()).sub_(1)
+        add_scaled(flat, digits, steps, self.block, weight)
 
     @property
     def _spills(self) -> bool:
@@ -166,11 +165,11 @@ class TernGrad(Blockwise):
 
 def _quantized(compressor: Blockwise, flat: Tensor, seed: int) -> tuple[Tensor, Tensor, Tensor]:
     """A message with its float32 steps, a view of it for the packed codes, and the int8 codes."""
-    blocks = block_count(flat.shape, compressor.block)
     payload = torch.empty(compressor.payload_bytes(flat.shape), dtype=torch.uint8, device=flat.device)
     codes = torch.empty(flat.numel(), dtype=torch.int8, device=flat.device)
-    compressor._quantize(flat, section(payload, 0, blocks, torch.float32), codes, seed)
-    return payload, payload[4 * blocks :], codes
+    steps, packed = compressor._sections(payload, flat)
+    compressor._quantize(flat, steps, codes, seed)
+    return payload, packed, codes
 
 
 def _norms(x: Tensor, out: Tensor, scratch: Tensor | None) -> Tensor:

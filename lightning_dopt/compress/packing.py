@@ -75,9 +75,7 @@ class Packing:
 
     def __init__(self, parts: Sequence[Share], shapes: Sequence[Shape], scale: Scale | None = None) -> None:
         self.shapes = [tuple(shape) for shape in shapes]
-        ends = [0]
-        for shape in self.shapes:
-            ends.append(ends[-1] + numel(shape))
+        ends = [0, *accumulate(map(numel, self.shapes))]
         self.scale = scale
         whole = len(parts) == 1 and not parts[0][0].layerwise
         self.pieces = [
@@ -85,6 +83,8 @@ class Packing:
         ]
         self.nbytes = sum(piece.nbytes for piece in self.pieces)
         """Length of a message."""
+        self._placed = list(zip(self.pieces, accumulate((p.nbytes for p in self.pieces), initial=0), strict=False))
+        """Each piece with its first byte in a message."""
         scattered = [p for p in self.pieces if len(p.stretches) > 1 and list(p.stretches) == sorted(p.stretches)]
         large = [piece for piece in scattered if numel(piece.shape) > _STACK]
         self._in_front = max(large, key=lambda piece: numel(piece.shape), default=None)
@@ -132,10 +132,8 @@ class Packing:
 
     def decode_add(self, payload: Tensor, out: Tensor, weight: float, seed: int) -> None:
         """Add ``weight`` times the scaled decoded message to the flat tensor ``out``."""
-        start = 0
-        for piece in self.pieces:
+        for piece, start in self._placed:
             part, factor = span(payload, start, start + piece.nbytes), weight * piece.scale
-            start += piece.nbytes
             target = piece.take(out)
             piece.codec.decode_add(part, target, factor, _seed(piece, seed))
             if len(piece.stretches) != 1:  # take returned a copy
@@ -160,8 +158,7 @@ class Packing:
         self, messages: Sequence[tuple[float, Tensor]], out: Tensor
     ) -> Iterator[tuple[Piece, list[tuple[float, Tensor]], Tensor]]:
         """For each piece, its part of each message, and an uninitialized tensor, which is in ``out`` afterwards."""
-        placed = zip(self.pieces, accumulate((piece.nbytes for piece in self.pieces), initial=0), strict=False)
-        for piece, start in sorted(placed, key=lambda pair: pair[0] is not self._in_front):
+        for piece, start in sorted(self._placed, key=lambda pair: pair[0] is not self._in_front):
             parts = [(weight, span(payload, start, start + piece.nbytes)) for weight, payload in messages]
             if piece is self._in_front:
                 yield piece, parts, out[: numel(piece.shape)].view(piece.shape)
@@ -185,13 +182,11 @@ class Packing:
         """
         if payload.numel() != self.nbytes:
             raise refuse(f"damaged message: {payload.numel()} bytes instead of {self.nbytes}")
-        start = 0
-        for piece in self.pieces:
+        for piece, start in self._placed:
             place = piece.codec.floats_at(piece.shape)
             if place is not None and place[1]:
                 numbers = section(payload, start + place[0], place[1], torch.float32)
                 _later.check(numbers.sum(dtype=torch.float64), partial(_refuse_numbers, piece.codec, refuse))
-            start += piece.nbytes
 
     def roundtrip(self, value: Tensor, seed: int, own_seed: int) -> Tensor:
         """Return the scaled tensor that receivers decode for ``value``."""

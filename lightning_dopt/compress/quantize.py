@@ -18,10 +18,10 @@ from lightning_dopt.compress._wire import (
     check_length,
     pack_nibbles,
     peaks,
+    row_tiles,
     section,
     span,
     tile_of,
-    tiles,
     unpack_nibbles,
 )
 from lightning_dopt.compress.base import Shape, numel
@@ -65,6 +65,11 @@ class Blockwise(FlatCompressor):
         """Location of the steps, one per block."""
         return 0, block_count(shape, self.block)
 
+    def _sections(self, payload: Tensor, flat: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the two parts of the message of ``flat``: the scales of its blocks, and its packed codes."""
+        blocks = block_count(flat.shape, self.block)
+        return section(payload, 0, blocks, torch.float32), payload[4 * blocks :]
+
     def _others(self, shape: Shape) -> int:
         return max(0, min(self.block, numel(shape)) - 1)
 
@@ -95,10 +100,9 @@ class Blockwise(FlatCompressor):
         scratch = torch.empty(0, dtype=torch.float32, device=flat.device)
         dither = Dither(seed, flat.device) if self.stochastic else None
         row = self._quantize_compiled(flat, steps, codes, dither)
-        for first, last, width in tiles(flat.numel(), self.block, flat.device, row * self.block):
-            rows = (last - first) // width
-            x, step = span(flat, first, last).view(rows, width), span(steps, row, row + rows)
-            values = scratch.resize_(last - first).view(rows, width)
+        for first, last, width, rows in row_tiles(flat, self.block, row):
+            x, step = span(flat, first, last).view(-1, width), span(steps, rows.start, rows.stop)
+            values = scratch.resize_(last - first).view(-1, width)
             self._steps(x, step, values)
             torch.mul(x, step.reciprocal().unsqueeze_(1), out=values)
             if dither is not None:
@@ -108,7 +112,6 @@ class Blockwise(FlatCompressor):
             part = span(codes, first, last).copy_(values.round_().view(-1))
             if dither is not None and not self._spills:
                 part.clamp_(-self._levels, self._levels)  # int8 takes a quarter of the time of float32
-            row += rows
 
     def _quantize_compiled(self, flat: Tensor, steps: Tensor, codes: Tensor, dither: Dither | None) -> int:
         """Quantize the first blocks by compiled loops; returns their number."""
@@ -124,15 +127,8 @@ class Blockwise(FlatCompressor):
                 noise, turns = dither.tiles(x.numel() // tile, tile, torch.float32)
                 shape = (len(turns), tile // self.block, self.block)
                 top = torch.tensor(float(self._levels), dtype=torch.float32)
-                fused.run(
-                    fused.dithered,
-                    x.view(shape),
-                    factors.view(shape[:2]),
-                    noise.view(1, *shape[1:]),
-                    turns,
-                    top,
-                    codes.view(shape),
-                )
+                noise = noise.view(1, *shape[1:])
+                fused.run(fused.dithered, x.view(shape), factors.view(shape[:2]), noise, turns, top, codes.view(shape))
         return rows
 
 
@@ -235,17 +231,13 @@ class _Integers(Blockwise):
         flat = out.detach().view(-1)
         steps, codes = self._unpacked(payload, flat)
         factors = (steps * weight)[:, None]
-        for first, last, width in tiles(len(flat), self.block, flat.device):
-            rows = span(flat, first, last).view(-1, width)
-            torch.mul(span(codes, first, last).view_as(rows), factors[first // self.block :][: len(rows)], out=rows)
+        for first, last, width, rows in row_tiles(flat, self.block):
+            values = span(flat, first, last).view(-1, width)
+            torch.mul(span(codes, first, last).view_as(values), factors[rows], out=values)
 
     def _unpacked(self, payload: Tensor, flat: Tensor) -> tuple[Tensor, Tensor]:
         steps, packed = self._sections(payload, flat)
         return steps, packed.view(torch.int8) if self._bits == 8 else unpack_nibbles(packed, flat.numel())
-
-    def _sections(self, payload: Tensor, flat: Tensor) -> tuple[Tensor, Tensor]:
-        blocks = block_count(flat.shape, self.block)
-        return section(payload, 0, blocks, torch.float32), payload[4 * blocks :]
 
 
 class Int8(_Integers):

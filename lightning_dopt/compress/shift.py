@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from lightning_dopt._utils.checks import check_int
-from lightning_dopt.compress._wire import FlatCompressor, block_count, pack_nibbles, section, tiles, unpack_nibbles
+from lightning_dopt.compress._wire import FlatCompressor, block_count, pack_nibbles, row_tiles, section, unpack_nibbles
 from lightning_dopt.compress.base import Shape, numel
 from lightning_dopt.compress.quantize import SMALLEST_STEP
 from lightning_dopt.errors import RefusalError
@@ -68,19 +68,16 @@ class RandomShift(FlatCompressor):
         whole = payload[4 * blocks :].view(torch.int8)
         codes = whole if self.bits == 8 else torch.empty(flat.numel(), dtype=torch.int8, device=flat.device)
         scratch = torch.empty(0, dtype=torch.float32, device=flat.device)
-        row = 0
-        for first, last, width in tiles(flat.numel(), self.block, flat.device):
-            rows = (last - first) // width
-            x, step = flat[first:last].view(rows, width), steps[row : row + rows]
-            values = scratch.resize_(last - first).view(rows, width)
+        for first, last, width, rows in row_tiles(flat, self.block):
+            x, step = flat[first:last].view(-1, width), steps[rows]
+            values = scratch.resize_(last - first).view(-1, width)
             torch.amax(torch.abs(x, out=values), dim=1, out=step)
             empty = step == 0
             step.div_(self._top).clamp_(min=SMALLEST_STEP)
             torch.mul(x, step.reciprocal()[:, None], out=values)
-            values.sub_(shifts[row : row + rows, None]).round_().clamp_(-self._top - 0.5, self._top + 0.5)
+            values.sub_(shifts[rows, None]).round_().clamp_(-self._top - 0.5, self._top + 0.5)
             codes[first:last] = values.view(-1)
             step.masked_fill_(empty, 0.0)  # a block of zeros must decode to zeros, not to its shift
-            row += rows
         if self.bits == 4:
             payload[4 * blocks :] = pack_nibbles(codes)
         return payload
@@ -93,13 +90,10 @@ class RandomShift(FlatCompressor):
         codes = packed.view(torch.int8) if self.bits == 8 else unpack_nibbles(packed, flat.numel())
         factors = steps * weight
         scratch = torch.empty(0, dtype=torch.promote_types(flat.dtype, torch.float32), device=flat.device)
-        row = 0
-        for first, last, width in tiles(flat.numel(), self.block, flat.device):
-            rows = (last - first) // width
+        for first, last, width, rows in row_tiles(flat, self.block):
             values = scratch.resize_(last - first).copy_(codes[first:last])
-            values.view(rows, width).add_(shifts[row : row + rows, None]).mul_(factors[row : row + rows, None])
+            values.view(-1, width).add_(shifts[rows, None]).mul_(factors[rows, None])
             flat[first:last].add_(values)
-            row += rows
 
     def _shifts(self, blocks: int, seed: int, device: torch.device) -> Tensor:
         """One number from (-1/2, 1/2) for each block, drawn on the CPU so that all devices get the same."""

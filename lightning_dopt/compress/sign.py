@@ -15,8 +15,8 @@ from lightning_dopt.compress._wire import (
     add_scaled,
     block_count,
     pack_signs,
+    row_tiles,
     section,
-    tiles,
     unpack_signs,
 )
 from lightning_dopt.compress.base import Shape, numel
@@ -100,34 +100,28 @@ class Sign(FlatCompressor):
         return payload
 
     def _root_mean_squares(self, flat: Tensor, scales: Tensor) -> None:
-        row = 0
-        for first, last, width in tiles(flat.numel(), self.block, flat.device):
+        for first, last, width, rows in row_tiles(flat, self.block):
             blocks = flat[first:last].view(-1, width)
             peaks = blocks.abs().amax(dim=1).clamp_(min=torch.finfo(flat.dtype).tiny)  # squares would overflow
             norms = torch.linalg.vector_norm(blocks / peaks[:, None], dim=1)
-            scales[row : row + len(blocks)] = norms.div_(math.sqrt(width)).mul_(peaks)
-            row += len(blocks)
+            scales[rows] = norms.div_(math.sqrt(width)).mul_(peaks)
 
     def _means(self, flat: Tensor, scales: Tensor, scratch: Tensor, divide_first: bool) -> None:
-        row = 0
-        for first, last, width in tiles(flat.numel(), self.block, flat.device):
-            rows = (last - first) // width
-            magnitudes = torch.abs(flat[first:last].view(rows, width), out=scratch.resize_(rows, width))
-            mean = scales[row : row + rows]
+        for first, last, width, rows in row_tiles(flat, self.block):
+            magnitudes = torch.abs(flat[first:last], out=scratch.resize_(last - first)).view(-1, width)
+            mean = scales[rows]
             if divide_first:
                 torch.sum(magnitudes.div_(width), dim=1, out=mean)
             else:
                 torch.sum(magnitudes, dim=1, out=mean).div_(width)
-            row += rows
 
     def unpack_add(self, payload: Tensor, flat: Tensor, weight: float, seed: int) -> None:
         """Add scale times sign, for each bit."""
         if self.bits == 1:
             self._add_signs(payload, flat, weight)
             return
-        value = torch.zeros_like(
-            flat
-        )  # summed first, so that the result is the decoded value times the weight to the last bit
+        # Summed first, so that the result is the decoded value times the weight to the last bit.
+        value = torch.zeros_like(flat)
         for part in payload.chunk(self.bits):
             self._add_signs(part, value, 1.0)
         flat.add_(value, alpha=weight)

@@ -12,6 +12,7 @@ from lightning_dopt._utils.products import matmul
 from lightning_dopt._utils.random import key
 from lightning_dopt.compress._wire import TILE, as_bytes, section, unpack_signs
 from lightning_dopt.compress.base import Rounds, Shape, numel
+from lightning_dopt.compress.drive import sylvester
 from lightning_dopt.compress.sparse import ByRatio, comb
 
 _CHUNK = 4096
@@ -199,14 +200,7 @@ def _rotate(rows: Tensor, factor: float) -> None:
     """Orthonormal Walsh-Hadamard transform of each row (a power of two of elements) times ``factor``, in place."""
     n = rows.shape[1]
     a = 1 << (n.bit_length() - 1) // 2
-    left, right = _hadamard(a, rows) * (factor / math.sqrt(n)), _hadamard(n // a, rows)
+    left = sylvester(a, rows.device).to(rows.dtype) * (factor / math.sqrt(n))
+    right = sylvester(n // a, rows.device).to(rows.dtype)
     # The transform is the Kronecker product of two small matrices, so it takes two products that fit in cache.
     rows.view(-1, a, n // a).copy_(matmul(matmul(left, rows.view(-1, a, n // a)), right))
-
-
-def _hadamard(n: int, like: Tensor) -> Tensor:
-    """The ``n x n`` Hadamard matrix, in Sylvester's order."""
-    matrix = like.new_ones(1, 1)
-    while len(matrix) < n:
-        matrix = torch.cat([torch.cat([matrix, matrix], 1), torch.cat([matrix, -matrix], 1)])
-    return matrix
