@@ -84,6 +84,20 @@ def uniform(below: int, *key: int) -> int:
     return random_bits(*key) * below >> 64
 
 
+def shuffled(n: int, *key: int) -> list[int]:
+    """Return the ``n`` ranks in a random order that only depends on ``key``."""
+    return sorted(range(n), key=lambda rank: random_bits(*key, rank))
+
+
+def matching(n: int, links: Iterable[tuple[int, int]]) -> tuple[int, ...]:
+    """Select, in their order, the links with two free ends. Return the partner of each rank; the rank itself if there is none."""
+    partners = list(range(n))
+    for i, j in links:
+        if partners[i] == i and partners[j] == j:
+            partners[i], partners[j] = j, i
+    return tuple(partners)
+
+
 def box(n: int, dims: int) -> tuple[int, ...]:
     """Return the sides of a box of ``n`` points in ``dims`` dimensions, ascending and of similar length.
 

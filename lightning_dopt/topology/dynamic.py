@@ -7,7 +7,7 @@ from functools import lru_cache
 
 from lightning_dopt._utils.checks import check_int
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.topology._graph import log2_ceil, random_bits
+from lightning_dopt.topology._graph import log2_ceil, matching, random_bits, shuffled
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.static import check_power_of_two
 from lightning_dopt.topology.weights import UndirectedGraph, edges_of
@@ -206,18 +206,11 @@ def check_even(owner: str, n: int) -> None:
 @lru_cache(maxsize=256)
 def _matching_of(graph: UndirectedGraph, seed: int, n: int, step: int) -> tuple[int, ...]:
     """Return the partner of each rank: visit links in the order of random keys and select those with two free ends."""
-    partners = list(range(n))
-    for i, j in sorted(edges_of(graph, n), key=lambda ends: (random_bits(seed, step, *ends), ends)):
-        if partners[i] == i and partners[j] == j:
-            partners[i], partners[j] = j, i
-    return tuple(partners)
+    return matching(n, sorted(edges_of(graph, n), key=lambda ends: (random_bits(seed, step, *ends), ends)))
 
 
 @lru_cache(maxsize=256)
 def _random_matching(seed: int, n: int, step: int) -> tuple[int, ...]:
     """Return the partner of each rank: order ranks by random keys and pair consecutive ones."""
-    order = sorted(range(n), key=lambda rank: (random_bits(seed, step, rank), rank))
-    partners = list(range(n))
-    for a, b in zip(order[0::2], order[1::2], strict=False):
-        partners[a], partners[b] = b, a
-    return tuple(partners)
+    order = shuffled(n, seed, step)
+    return matching(n, zip(order[0::2], order[1::2], strict=False))

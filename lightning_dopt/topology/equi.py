@@ -8,7 +8,7 @@ from functools import lru_cache
 
 from lightning_dopt._utils.checks import check_float, check_int
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.topology._graph import log2_ceil, uniform
+from lightning_dopt.topology._graph import log2_ceil, matching, uniform
 from lightning_dopt.topology.base import Topology
 
 _DRAWS = 200
@@ -226,13 +226,7 @@ class OUEquiDyn(_EquiDyn):
 @lru_cache(maxsize=256)
 def _matched(n: int, offset: int, start: int) -> tuple[int, ...]:
     """Return the partner of each rank; the rank itself if there is none."""
-    partners = list(range(n))
-    for k in range(n):
-        i = (start + k) % n
-        j = (i + offset) % n
-        if i != j and partners[i] == i and partners[j] == j:
-            partners[i], partners[j] = j, i
-    return tuple(partners)
+    return matching(n, ((i % n, (i + offset) % n) for i in range(start, start + n)))
 
 
 @lru_cache(maxsize=64)

@@ -6,7 +6,7 @@ from functools import lru_cache
 
 from lightning_dopt._utils.checks import check_flag, check_float, check_int
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.topology._graph import random_bits
+from lightning_dopt.topology._graph import shuffled
 from lightning_dopt.topology.base import Topology
 from lightning_dopt.topology.node_weights import FROM_DATA, Counts, check_ranks, checked_shares
 
@@ -120,7 +120,7 @@ class Sample(Topology):
 
 @lru_cache(maxsize=16)
 def _drawn(seed: int, n: int, step: int, size: int) -> list[int]:
-    return sorted(sorted(range(n), key=lambda rank: random_bits(seed, step, rank))[:size])
+    return sorted(shuffled(n, seed, step)[:size])
 
 
 class Groups(Topology):
@@ -236,7 +236,7 @@ class RandomGroups(Topology):
 @lru_cache(maxsize=256)
 def _random_groups(seed: int, size: int, n: int, step: int) -> dict[int, list[int]]:
     """Return the group of each rank: order ranks by random keys and split the list."""
-    order = sorted(range(n), key=lambda rank: (random_bits(seed, step, rank), rank))
+    order = shuffled(n, seed, step)
     groups = [sorted(order[start : start + size]) for start in range(0, n, size)]
     return {rank: group for group in groups for rank in group}
 
@@ -259,17 +259,14 @@ class Permute(Topology):
     def __init__(self, seed: int = 0) -> None:
         self.seed = check_int("Permute", "seed", seed, 0)
 
-    def _cycle(self, n: int, step: int) -> list[int]:
-        return sorted(range(n), key=lambda rank: random_bits(self.seed, step, rank))
-
     def row(self, n: int, rank: int, step: int = 0) -> dict[int, float]:
         """Weight 1 for the previous rank in the cycle of round ``step``."""
-        cycle = self._cycle(n, step)
+        cycle = shuffled(n, self.seed, step)
         return {cycle[cycle.index(rank) - 1]: 1.0}
 
     def receivers(self, n: int, rank: int, step: int = 0) -> list[int]:
         """The next rank in the cycle."""
-        cycle = self._cycle(n, step)
+        cycle = shuffled(n, self.seed, step)
         return [] if n == 1 else [cycle[(cycle.index(rank) + 1) % n]]
 
     def period(self, n: int) -> int | None:

@@ -253,14 +253,12 @@ class WeightedReport:
             return "Weights are equal: plain gossip minimizes the mean loss."
         gaps = f"gap {self.bounds.left:.3g} against {self.bounds.right:.3g}"
         if self.bounds.holds:
-            remark = (
-                "."
-                if self.degree_match > 0.999
-                else (
+            remark = "."
+            if self.degree_match <= 0.999:
+                remark = (
                     f"; degrees are not proportional to weights (degree match {self.degree_match:.2g}), so weighted "
                     "losses (I) can still be better."
                 )
-            )
             return f"Weighted mixing (II) has the better bound (Theorem 7.1: {gaps}); this compares bounds, not errors{remark}"
         return (
             f"The bound does not favor weighted mixing (II) (Theorem 7.1: {gaps}): weighted losses (I) may be better with plain "
@@ -294,15 +292,10 @@ def weighted_report(
         plain_rate=plain_rate(doubly),
         plain_step=operator_norm(doubly - 1.0 / n, weights),
         plain_prefactor=max(transient_prefactor(doubly, weights, t) for t in range(1, 51)),
-        weighted_lambda_min=_smallest(weighted, weights),
+        weighted_lambda_min=lambda_min(_euclidean(weighted, weights)),  # of the similar symmetric matrix
         plain_lambda_min=lambda_min(doubly),
         degree_match=degree_match([graph.degree(n, i) for i in range(n)], weights),
         gap_bound=gap_bound(weighted, doubly, weights),
         penalties=penalties(weights),
         bounds=compare_bounds(weighted, doubly, weights),
     )
-
-
-def _smallest(W: Tensor, lam: Weights) -> float:
-    """Return the smallest eigenvalue of a matrix in detailed balance, from the similar symmetric matrix."""
-    return lambda_min(_euclidean(W, lam))
