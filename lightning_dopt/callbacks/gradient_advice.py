@@ -88,9 +88,7 @@ class GradientFindings:
         means = {name: fmean(values) for name, values in self.values.items()}
         if "slope" not in means:
             return "GradientReport: no gradients were measured"
-        return "\n".join(
-            [*self._codecs(means), *_ranks(means), self._method(means), *_depth(means), *_curvature(means)]
-        )
+        return "\n".join([*self._codecs(means), *_ranks(means), self._method(), *_depth(means), *_curvature(means)])
 
     def _codecs(self, means: dict[str, float]) -> list[str]:
         enough = [name for name in CODECS if means[f"kept/{name}"] >= KEPT]
@@ -103,7 +101,7 @@ class GradientFindings:
             lines.append(f"codec: {CODECS[best]!r} sends least of those that keep {_percent(KEPT, 0)}")
         return lines
 
-    def _method(self, means: dict[str, float]) -> str:
+    def _method(self) -> str:
         if self.alone:
             return f"method: ranks were not compared, {self.alone}"
         values = self.values.get("lasting_difference", [])

@@ -188,9 +188,8 @@ class RunStatus(Callback):
         """Return the Mbit/s at which the messages since the last call have travelled, if they had equal bits."""
         payload = sum(fitter.world.ledger.entry(label).bytes for label in {each.label for each in fitter.runners})
         sent_before, payload_before, bits = self._link_mark
-        if bits == fitter.rung.bits and fitter.fragments_sent - sent_before < len(
-            fitter.runners
-        ):  # fragments differ in size
+        # Fragments differ in size.
+        if bits == fitter.rung.bits and fitter.fragments_sent - sent_before < len(fitter.runners):
             return None
         self._link_mark = fitter.fragments_sent, payload, fitter.rung.bits
         if bits != fitter.rung.bits or not fitter.ladder.recent:

@@ -94,17 +94,14 @@ def _traffic(cost: Forecast) -> list[str]:
     lines.append(
         f"  {as_bytes(cost.total_bytes)} in the whole run, of which {as_bytes(cost.mean_bytes)} average the final model"
     )
-    budgets = cost.replanned.items()
-    return lines + [
-        f"  {label}: initial bytes, which are chosen again every {every} rounds" for label, every in budgets
-    ]
+    for label, every in cost.replanned.items():
+        lines.append(f"  {label}: initial bytes, which are chosen again every {every} rounds")
+    return lines
 
 
 def _memory(cost: Forecast) -> list[str]:
     head = "memory per rank beyond model, gradients and inner optimizer"
     if not cost.memory:
         return [f"{head}: none"]
-    return [
-        f"{head}: {as_bytes(sum(cost.memory.values()))}",
-        *(f"  {k:<20}{as_bytes(v):>10}" for k, v in cost.memory.items()),
-    ]
+    rows = [f"  {purpose:<20}{as_bytes(nbytes):>10}" for purpose, nbytes in cost.memory.items()]
+    return [f"{head}: {as_bytes(sum(cost.memory.values()))}", *rows]

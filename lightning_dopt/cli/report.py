@@ -59,9 +59,7 @@ def _of_logs(folder: str) -> overview.Overview | None:
     """Return the machines of the run in a folder, unless it has no readings, or also those of other runs."""
     logs = overview.sources.Logs(folder)
     glance = logs.overview()
-    if logs.runs == 1:
-        return glance
-    return None
+    return glance if logs.runs == 1 else None
 
 
 def _parser() -> OneLine:

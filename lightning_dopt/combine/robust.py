@@ -89,11 +89,8 @@ class Clipped(Robust):
         """See :class:`Robust`."""
         _median(stack, out)
         stack -= out
-        lengths = (
-            stack.flatten(1)
-            .norm(dim=1, dtype=torch.promote_types(stack.dtype, torch.float32))
-            .nan_to_num_(torch.inf, torch.inf)
-        )
+        wide = torch.promote_types(stack.dtype, torch.float32)
+        lengths = stack.flatten(1).norm(dim=1, dtype=wide).nan_to_num_(torch.inf, torch.inf)
         radius = lengths.median()
         shorter = torch.where(lengths > radius, radius / lengths, 1.0).to(stack.dtype)
         stack.flatten(1).masked_fill_(lengths.isinf().unsqueeze(1), 0.0)  # avoids inf * 0 = nan

@@ -226,9 +226,8 @@ def _follow_weights(
     """Before a model loads weights that do not fit, give it the layers that the same request had when they were stored."""
     shapes = {name.removeprefix(prefix): getattr(value, "shape", None) for name, value in state.items()}
     own = [(name, weight) for name, weight in model.named_parameters() if not nn.parameter.is_lazy(weight)]
-    if all(shapes.get(name) == weight.shape for name, weight in own) or ranks_of(conversions(model)) != ranks_of(
-        chosen
-    ):
+    weights_fit = all(shapes.get(name) == weight.shape for name, weight in own)
+    if weights_fit or ranks_of(conversions(model)) != ranks_of(chosen):
         return
     if stored := migrated("low-rank weights", {"shapes": shapes}, (model, request, chosen))["conversions"]:
         make_dense(model)

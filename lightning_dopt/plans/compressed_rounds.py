@@ -167,10 +167,8 @@ def scallion(
         )
     topology = client_topology("scallion", fraction, counts, seed)
     share = alpha if alpha is not None else 1.0 / (1.0 + omega)
-    return Plan(
-        [Sync(when=Every(sync_every), signal="delta", codec=codec, topology=topology, outer=SGD(outer_lr or share))],
-        [Scaffold(share)],
-    )
+    move = Sync(when=Every(sync_every), signal="delta", codec=codec, topology=topology, outer=SGD(outer_lr or share))
+    return Plan([move], [Scaffold(share)])
 
 
 @method_options
@@ -204,7 +202,5 @@ def scafcom(
     """
     codec = codec or TopK(0.1)
     topology = client_topology("scafcom", fraction, counts, seed)
-    return Plan(
-        [Sync(when=Every(sync_every), signal="delta", codec=codec, topology=topology, outer=SGD(outer_lr))],
-        [Scaffold(1.0, beta)],
-    )
+    move = Sync(when=Every(sync_every), signal="delta", codec=codec, topology=topology, outer=SGD(outer_lr))
+    return Plan([move], [Scaffold(1.0, beta)])

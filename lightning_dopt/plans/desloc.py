@@ -41,13 +41,8 @@ def desloc(
     arXiv 2505.22549.
     """
     check_int("desloc", "sync_every", sync_every, 1)
-    return with_states(
-        "desloc",
-        sync_every,
-        {"exp_avg": 3 * sync_every, "exp_avg_sq": 6 * sync_every} if states is None else states,
-        clip,
-        outer,
-    )
+    given = {"exp_avg": 3 * sync_every, "exp_avg_sq": 6 * sync_every} if states is None else states
+    return with_states("desloc", sync_every, given, clip, outer)
 
 
 @method_options

@@ -222,9 +222,8 @@ def fedadagrad(
     Source: Reddi et al., "Adaptive Federated Optimization", arXiv 2003.00295.
     """
     check_float("fedadagrad", "outer_lr", outer_lr, 0.0, open_low=True)
-    return federated_averaging(
-        "fedadagrad", sync_every, client_topology("fedadagrad", fraction, counts, seed), FedAdagrad(outer_lr, tau=tau)
-    )
+    topology = client_topology("fedadagrad", fraction, counts, seed)
+    return federated_averaging("fedadagrad", sync_every, topology, FedAdagrad(outer_lr, tau=tau))
 
 
 @method_options
@@ -258,9 +257,8 @@ def fedadam(
     Source: Reddi et al., "Adaptive Federated Optimization", arXiv 2003.00295.
     """
     check_float("fedadam", "outer_lr", outer_lr, 0.0, open_low=True)
-    return federated_averaging(
-        "fedadam", sync_every, client_topology("fedadam", fraction, counts, seed), FedAdam(outer_lr, beta1, beta2, tau)
-    )
+    topology = client_topology("fedadam", fraction, counts, seed)
+    return federated_averaging("fedadam", sync_every, topology, FedAdam(outer_lr, beta1, beta2, tau))
 
 
 @method_options
@@ -294,9 +292,8 @@ def fedyogi(
     Source: Reddi et al., "Adaptive Federated Optimization", arXiv 2003.00295.
     """
     check_float("fedyogi", "outer_lr", outer_lr, 0.0, open_low=True)
-    return federated_averaging(
-        "fedyogi", sync_every, client_topology("fedyogi", fraction, counts, seed), FedYogi(outer_lr, beta1, beta2, tau)
-    )
+    topology = client_topology("fedyogi", fraction, counts, seed)
+    return federated_averaging("fedyogi", sync_every, topology, FedYogi(outer_lr, beta1, beta2, tau))
 
 
 @method_options

@@ -135,9 +135,7 @@ def _sections(
 ) -> list[tuple[str, str, list[Any]]]:
     """Heading, remark and charts of each section that has something to show."""
     speed = "" if link is None else f"{link.mbit:g} Mbit/s and {link.ms:g} ms" if link.mbit else f"{link.ms:g} ms"
-    axes: list[tuple[str, str, tuple[Unit, ...], str]] = [
-        ("Loss against steps", "", STEPS, "steps"),
-    ]
+    axes: list[tuple[str, str, tuple[Unit, ...], str]] = [("Loss against steps", "", STEPS, "steps")]
     if not has_timeline:  # for one run with its own charts, these would show the same curves again
         axes += [
             ("Loss against bytes", "All that a rank has sent, without headers.", BYTES, "sent"),

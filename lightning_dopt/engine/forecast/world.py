@@ -26,17 +26,15 @@ class _Rank:
     ledger: Ledger = field(default_factory=Ledger)
 
 
+@dataclass(eq=False)
 class _Transfer(Pending):
     """A pending operation of all ranks: start and duration of each rank's transfer, and the ranks that each waits for."""
 
-    def __init__(
-        self, world: AllRanks, label: str, began: list[float], seconds: list[float], sources: list[list[int]] | None
-    ) -> None:
-        self.world = world
-        self.label = label
-        self.began = began
-        self.seconds = seconds
-        self.sources = sources
+    world: AllRanks
+    label: str
+    began: list[float]
+    seconds: list[float]
+    sources: list[list[int]] | None
 
     @override
     def wait(self) -> None:
@@ -75,16 +73,11 @@ class AllRanks(World):
     def __init__(self, size: int, link: Link | Sequence[Link] | None) -> None:
         super().__init__(0, size)
         known = one_per_rank("forecast", link, size)
-        self._common: Link | None = None
-        self._links = [Link()]
-        self.uniform = True
+        self._common = None if known is None else slowest(known)
+        links = known or [Link()]
+        self.uniform = all(each is links[0] or each == links[0] for each in links)
         """Whether all ranks have equal links, so that one stands for all."""
-        if known is not None:
-            self._common = slowest(known)
-            self.uniform = all(each is known[0] or each == known[0] for each in known)
-            self._links = known
-            if self.uniform:
-                self._links = known[:1]
+        self._links = links[:1] if self.uniform else links
         self.ranks = [_Rank(LinkClock(each)) for each in self._links]
         self._loads: dict[tuple[int, int], list[tuple[int, list[int]]]] = {}
 

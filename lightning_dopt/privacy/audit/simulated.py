@@ -112,17 +112,15 @@ def audited(
     with torch.random.fork_rng():
         torch.manual_seed(0)
         model, copy = task.model(), task.model()
-    neighbors: list[Neighbor] = []
 
     def backward(rank: int, parameters: Mapping[str, Tensor], step: int) -> None:
         batch = task.batch(batch_size, rank, step)
-        for neighbor in neighbors if rank == 0 else ():
+        if rank == 0:
             neighbor.trains_on(batch)
         cross_entropy(functional_call(model, dict(parameters), (batch[0],)), batch[1]).backward()  # type: ignore[no-untyped-call]
 
     run = Simulation(plan, 2, lambda _: dict(model.named_parameters()), backward, lambda p: torch.optim.SGD(p, LR))
     neighbor = Neighbor(run.engines[0])
-    neighbors.append(neighbor)
     found: list[Finding] = []
     last = 0
     while len(found) < messages:
