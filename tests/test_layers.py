@@ -52,18 +52,18 @@ EXTENSIONS = {
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
 CEILINGS = {
-    "core": 43_624,
-    "hosted runs": 16_515,
-    "tools": 12_605,
-    "split models": 10_624,
-    "command": 9_850,
-    "other research": 8_413,
+    "core": 43_506,
+    "hosted runs": 16_520,
+    "tools": 12_584,
+    "split models": 10_554,
+    "command": 9_836,
+    "other research": 8_385,
     "other loops": 2_940,
     "migrations": 739,
     "lists of names": 464,
 }
 """The most lines of code in each part; docstrings and comments are free. To raise one, lower another."""
-ALL_LINES = 105_774
+ALL_LINES = 105_528
 """The most that all ceilings may add up to."""
 CORE_CALLBACKS = {("callbacks", f"low_rank{part}") for part in ("", "_checks", "_files", "_start")}
 _FAMILIES = "asynchronous bilevel elastic hosted local_learning pipeline sequence_parallel sharded zeroth_order"
