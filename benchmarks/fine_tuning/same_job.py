@@ -10,6 +10,7 @@ import argparse
 import warnings
 from dataclasses import replace
 from functools import partial
+from statistics import median
 
 import torch
 
@@ -21,7 +22,7 @@ from benchmarks.support import whole_runs
 from benchmarks.support.published import SIMULATED
 
 RESULTS = tables.RESULTS / "same_job.json"
-SEED = 1
+SEEDS = (1, 2, 3)
 METHODS = {"slow_link": PLANS["short rounds"], "fast_gossip": PLANS["fast_gossip"]}
 _NEW = {"warmup": 30, "cosine": True, "weight_decay": 0.1, "beta2": 0.95}
 JOBS = {
@@ -40,15 +41,21 @@ ROWS = [
 ]
 
 
-def scores(name: str, method: str | None = None, machines: int = 1) -> runs.Scores:
+def _scores(name: str, method: str | None, machines: int, seed: int) -> runs.Scores:
     """Return the held-out scores of a run, from the file if they are there. Without a method, one machine trains."""
-    key = f"{name}, {method or 'alone'}, {machines}"
+    key = f"{name}, {method or 'alone'}, {machines}, {seed}"
     if key not in whole_runs.read(RESULTS):
         job = replace(JOBS[name], ranks=machines, batch_size=JOBS[name].batch_size // machines)
-        found = runs.simulated(job, METHODS[method] if method else None, SEED)
+        found = runs.simulated(job, METHODS[method] if method else None, seed)
         print(f"{key}: {found}", flush=True)
         whole_runs.keep(RESULTS, {key: found})
     return whole_runs.read(RESULTS)[key]
+
+
+def medians(name: str, method: str | None = None, machines: int = 1) -> runs.Scores:
+    """Return the held-out loss and accuracy over the seeds."""
+    found = [_scores(name, method, machines, seed) for seed in SEEDS]
+    return {figure: median(each[figure] for each in found) for figure in ("loss", "accuracy")}
 
 
 def _cell(found: runs.Scores) -> str:
@@ -60,12 +67,12 @@ def table() -> tables.Table:
     rows = []
     for name, method, machines in ROWS:
         job = JOBS[name]
-        alone, spread = scores(name), scores(name, method, machines)
+        alone, spread = medians(name), medians(name, method, machines)
         title = f"{job.title}, {job.steps} steps of {job.batch_size} at {job.rate:g}"
         first = ["", ""] if rows and name == ROWS[len(rows) - 1][0] else [title, _cell(alone)]
         rows.append([*first, f"`{method}` on {machines}", _cell(spread), f"{spread['loss'] / alone['loss'] - 1:+.1%}"])
     columns = ["job", "one machine", "method and machines", "loss (accuracy)", "loss against one machine"]
-    return tables.Table(columns, rows, "python -m benchmarks.fine_tuning.same_job", SIMULATED, "one seed")
+    return tables.Table(columns, rows, "python -m benchmarks.fine_tuning.same_job", SIMULATED, "medians of three seeds")
 
 
 def main() -> None:
