@@ -105,7 +105,7 @@ def test_validation_between_rounds_is_no_plateau_and_the_best_checkpoint_has_its
     options = {"callbacks": [EarlyStopping("val_loss"), best], "val_check_interval": 2, "check_val_every_n_epoch": None}
     made = alone(tmp_path / "run", module, plans.diloco(20), data, data, max_steps=15, **options)
     assert made.global_step == 15
-    module.load_state_dict(torch.load(best.best_model_path)["state_dict"])
+    module.load_state_dict(torch.load(best.best_model_path, weights_only=True)["state_dict"])
     assert float(module.loss(data.dataset.tensors).detach()) == pytest.approx(float(best.best_model_score))
 
 
