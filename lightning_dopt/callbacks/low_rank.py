@@ -240,6 +240,8 @@ class LowRank(Callback):
         setattr(module, _MARK, self._options())
 
         line = report.summary(module, weights, conversions(module), self.method, self.init, len(start.recovered))
+        if isinstance(self.method, lowrank.CRNet) and stage == "fit" and path is None:
+            line += "; method='diagonal' learned better in our runs"
         for each in (line, *lines):
             rank_zero_info(each)
 

@@ -222,8 +222,8 @@ def test_the_error_names_the_ways_and_its_earlier_words_load():
     module.load_state_dict(module.state_dict() | {f"net.blocks.{earlier}": torch.zeros(0)})
 
 
-@pytest.mark.parametrize(("arguments", "is_advised"), [((), True), (("crnet",), False), (("diagonal",), False)])
-def test_the_line_names_the_better_method_unless_one_was_given(arguments, is_advised):
+@pytest.mark.parametrize(("arguments", "is_advised"), [((), True), (("crnet",), True), (("diagonal",), False)])
+def test_the_line_names_the_better_method_beside_cr_net(arguments, is_advised):
     with mock.patch("lightning_dopt.callbacks.low_rank.rank_zero_info") as info:
         fit(Regressor(Net), LowRank(3, *arguments, init="random"))
     assert ("method='diagonal'" in info.call_args.args[0]) == is_advised

@@ -229,7 +229,7 @@ def test_the_line_of_a_conversion():
         fit(Regressor(Net), LowRank(3, init="random"))
     info.assert_called_once_with(
         "LowRank: 3,329 weights are now 1,751; 6 CRNet layers start from scratch; the largest part left dense is "
-        "net.blocks.*.mlp.* (768)"
+        "net.blocks.*.mlp.* (768); method='diagonal' learned better in our runs"
     )
 
 
