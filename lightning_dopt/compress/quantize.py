@@ -179,7 +179,7 @@ class Dither:
         base = self.next(tile)[None]
         later = [(key(self._seed, self._calls + k) & 0xFFFE) - 2**15 for k in range(1, count)]
         self._calls += count - 1
-        turns = torch.tensor([0, *later], dtype=dtype)
+        turns = torch.tensor([0, *later], dtype=dtype, device=base.device)
         if dtype == torch.int32:
             return base.to(dtype).add_(2**15), turns
         return base.to(dtype).mul_(2.0**-16), turns.mul_(2.0**-16)

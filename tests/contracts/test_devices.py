@@ -12,6 +12,7 @@ import lightning_dopt as dopt
 from benchmarks.compress.compressors import COMPRESSORS
 from lightning_dopt import optim
 from lightning_dopt.comm import lockstep
+from lightning_dopt.compress.quantize import Dither
 from lightning_dopt.engine.checks import ParameterChecks
 from lightning_dopt.engine.distance import sketch
 from lightning_dopt.engine.drift import Drift
@@ -62,6 +63,15 @@ def decoded_into(place, codec, count):
 @pytest.mark.parametrize("codec", [dopt.Int8(), dopt.Int4()], ids=repr)
 def test_a_device_that_writes_a_message_gets_the_bits_of_a_host_that_adds_it(device, codec, count):
     assert device.run(decoded_into, 1, DEVICE, codec, count) == [True]
+
+
+def devices_of_noise(place, dtype):
+    return {tensor.device.type for tensor in Dither(0, torch.device(DEVICE)).tiles(3, 8, dtype)}
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.int32])
+def test_compiled_loops_get_their_noise_on_the_device(device, dtype):
+    assert device.run(devices_of_noise, 1, DEVICE, dtype) == [{DEVICE}]
 
 
 def by_host(state):
