@@ -16,6 +16,7 @@ cpu`` runs the same in small, and writes nothing; nor does ``--rows``.
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import logging
 import os
@@ -137,6 +138,10 @@ def steps(device: str) -> Iterator[Row]:
     }
     for name, strategy in made.items():
         shape = {"n_layer": 12, "n_head": 12, "n_embd": 768, "context": 512} if large else {"n_layer": 1, "n_embd": 32}
+        # Compiled code keeps the models before alive, and they would use up its limit of recompilations.
+        torch.compiler.reset()
+        trainer = None
+        gc.collect()
         L.seed_everything(0, verbose=False)
         model: Any = ByteGPT(**shape, max_steps=100)
         text = torch.randint(0, 256, (16 * 64, model.context + 1), dtype=torch.uint8)

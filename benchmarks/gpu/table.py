@@ -112,7 +112,7 @@ STRATEGIES: dict[str, Row] = {
     "weighted_gossip": Row("weighted_gossip"),
     "compressed_ddp": Row("compressed_ddp"),
     "lo_fi": Row("lo_fi"),
-    "efficient_adam": Row("efficient_adam"),
+    "efficient_adam": Row("efficient_adam", seeded=True),
     "distributed_lion": Row("distributed_lion"),
     "demo": Row("demo", {"k": 4, "chunk": 16}),
     "one_bit_adam": Row("one_bit_adam", {"dense_steps": 2}),

@@ -26,11 +26,13 @@ def test_it_passes_in_small(tmp_path: Path) -> None:
 
 
 def test_the_page_says_what_was_measured() -> None:
-    assert PAGE.read_text() == page(json.loads(RESULTS.read_text()) if RESULTS.exists() else None)
+    assert PAGE.read_text() == page(json.loads(RESULTS.read_text()))
 
 
 def test_a_page_with_numbers() -> None:
     rows = [{"codec": "Int8()", "error": "", "encode": 1.23456}, {"codec": "Sign()", "error": "bad"}]
-    text = page({"device": "A card", "date": "2026-01-01", "torch": "2", "codecs": rows})
-    assert "| Int8() | 1.235 | as expected |" in text
+    cases = [{"row": "gossip", "GPUs": "one each", "error": ""}, {"row": "dion", "GPUs": "one each", "error": "died"}]
+    text = page({"device": "A card", "torch": "2", "codecs": rows, "table": cases})
+    assert "| Int8() | 1.235 |  |" in text
     assert "| Sign() |  | bad |" in text
+    assert '**1 of 2 cases passed.** The case "dion" failed with `died`.' in text
