@@ -327,7 +327,8 @@ def test_last_never_starts_again_beside_a_checkpoint(tmp_path):
                 logger = CSVLogger(root) if logs else False
                 saver = ModelCheckpoint(save_last=save_last, every_n_train_steps=2)
                 began, _ = fit("replica", [saver], "last", steps, default_root_dir=root, logger=logger)
-                assert began == steps - 2, (root, save_last, logs)
+                # A logger gives each fit a new folder, and its earlier versions may be other experiments.
+                assert began == (0 if logs else steps - 2), (root, save_last, logs)
         fit("replica", [ModelCheckpoint("failing://run", save_last=True)])
         Failing.fault, Failing.when = "denied", range(10**6)
         with pytest.raises(PermissionError):
