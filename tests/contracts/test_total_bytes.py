@@ -91,7 +91,7 @@ def test_the_anchor_is_the_model_of_the_last_round_and_training_is_unchanged(tmp
         ends = []
         for evaluate in ("consensus", "anchor"):
             saver = ModelCheckpoint(tmp_path / evaluate, "{step}", every_n_train_steps=2, save_top_k=-1)
-            made = trainer(diloco(evaluate=evaluate), max_steps=6, val_check_interval=2, callbacks=[saver])
+            made = trainer(diloco(evaluate=evaluate), max_steps=10, val_check_interval=2, callbacks=[saver])
             module = Regressor(optimizer=adam)
             made.fit(module, regression(64), regression(8))
             ends.append(flat(module))
@@ -104,6 +104,8 @@ def test_the_anchor_is_the_model_of_the_last_round_and_training_is_unchanged(tmp
 
     assert torch.equal(saved("anchor", 6), saved("consensus", 4))
     assert not torch.equal(saved("anchor", 6), saved("consensus", 6))
+    # The last validation scores the model that the fit ends with.
+    assert torch.equal(saved("anchor", 10), saved("consensus", 10))
     with pytest.raises(ValueError, match=r"GossipStrategy\(evaluate='anchor'\): needs .*use evaluate='consensus'$"):
         dopt.GossipStrategy(evaluate="anchor")
 

@@ -319,7 +319,7 @@ def test_a_denied_save_raises_whoever_writes():
     on_ranks(job, 1)
 
 
-def test_last_never_starts_again_beside_a_checkpoint(tmp_path):
+def test_last_takes_only_its_own_file_and_stops_if_that_is_denied(tmp_path):
     def job(rank):
         roots = [f"{place}/{k}" for k in range(4) for place in (tmp_path, "memory://runs")]
         for root, (save_last, logs, _) in zip(roots, itertools.product([True, False], repeat=3), strict=True):
@@ -327,8 +327,8 @@ def test_last_never_starts_again_beside_a_checkpoint(tmp_path):
                 logger = CSVLogger(root) if logs else False
                 saver = ModelCheckpoint(save_last=save_last, every_n_train_steps=2)
                 began, _ = fit("replica", [saver], "last", steps, default_root_dir=root, logger=logger)
-                # A logger gives each fit a new folder, and its earlier versions may be other experiments.
-                assert began == (0 if logs else steps - 2), (root, save_last, logs)
+                # Other names, and earlier versions of a logger, may belong to other experiments.
+                assert began == (steps - 2 if save_last and not logs else 0), (root, save_last, logs)
         fit("replica", [ModelCheckpoint("failing://run", save_last=True)])
         Failing.fault, Failing.when = "denied", range(10**6)
         with pytest.raises(PermissionError):
