@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from statistics import median
 from typing import Any
 
@@ -13,15 +13,15 @@ from benchmarks.stopwatch.fit import ALONE, DDP, HOOK, KEPT, LIMIT, Method
 from benchmarks.stopwatch.jobs import JOBS, QUICK
 
 COMMAND = "python -m benchmarks.stopwatch"
-HARDWARE = "two emulated machines, each with one core of an AMD EPYC"
+HARDWARE = "two emulated machines, each with one core of an AMD EPYC or an Intel Xeon"
 IMAGE = tables.DOCS / "images" / "stopwatch.png"
 MAIN_JOBS = [job for job in JOBS if job != QUICK]
 _MISSING = "not measured"
 
 
-def _text(job: str, method: Method, link: Link) -> str:
+def _text(job: str, method: Method, link: Link, seeds: Collection[int] = cells.SEEDS) -> str:
     """Return the medians of the seconds, the held-out loss and the accuracy."""
-    results = cells.results(job, method, link).values()
+    results = [result for seed, result in cells.results(job, method, link).items() if seed in seeds]
     if not results:
         return _MISSING
     seconds, loss, accuracy = (median(each[figure] for each in results) for figure in ("seconds", "loss", "accuracy"))
@@ -66,8 +66,8 @@ def ratios() -> tables.Table:
     return tables.Table(columns, rows, COMMAND, HARDWARE, _spread(JOBS))
 
 
-def times(job: str) -> tables.Table:
-    """The seconds, the held-out loss and the accuracy of each method on each link."""
+def times(job: str = "resnet") -> tables.Table:
+    """The seconds, the held-out loss and the accuracy of each method on each link, with the seed that all have."""
     ddp, hook = cells.best(job, DDP), cells.best(job, HOOK)
     methods = {
         "one machine": Method(ALONE),
@@ -77,10 +77,12 @@ def times(job: str) -> tables.Table:
         **{f'`"{method.name}"`': method for method in ADVISED},
         '`"slow_link"`, with the whole batch on each machine': Method(KEPT),
     }
-    rows = [[title, *(_text(job, method, link) for link in LINKS)] for title, method in methods.items()]
+    rows = [
+        [title, *(_text(job, method, link, cells.SEEDS[:1]) for link in LINKS)] for title, method in methods.items()
+    ]
     ranks = " and ".join(str(method.setting) for method in cells.tried(job, HOOK))
     columns = [JOBS[job].title, *map(str, LINKS)]
-    return tables.Table(columns, rows, f"{COMMAND} {job}", HARDWARE, f"{_spread([job])}; the hook tried rank {ranks}")
+    return tables.Table(columns, rows, f"{COMMAND} {job}", HARDWARE, f"one run each; the hook tried rank {ranks}")
 
 
 def figure() -> Any:
