@@ -43,7 +43,9 @@ OWN_SEED = "import random; random.seed(3); import numpy.random, os; print('drawn
 
 
 @pytest.mark.slow
-def test_machines_split_alike_and_then_draw_by_themselves(machines):
+def test_machines_split_alike_and_then_draw_by_themselves(machines, monkeypatch):
+    # An earlier test may have left it, and Lightning would seed the script with it.
+    monkeypatch.delenv("PL_GLOBAL_SEED", raising=False)
     Path("train.py").write_text(SCRIPT)
     command, variables = ["--", sys.executable, "train.py"], {"PYTHONPATH": str(ROOT)}
     host = machines.host("--machines", 2, *command, variables=variables)

@@ -16,9 +16,11 @@ from lightning_dopt.flat.layouts import pinned_parameters
 from lightning_dopt.lightning import LightningModule, Trainer
 from lightning_dopt.outer import roles_of
 from lightning_dopt.plan import Plan, Sync
+from lightning_dopt.strategies.base.clipping import largest_norm
 from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.driver import PlanDriver
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
+from lightning_dopt.strategies.base.settle import Facts, Given
 from lightning_dopt.strategies.pipeline.absent import is_absent
 
 MEAN_GRADIENT = Plan([Sync(what="gradients")])
@@ -133,3 +135,8 @@ def refuse_ties(count: int, names: Sequence[str]) -> None:
             f"PipelineStrategy(pipeline_size=...): '{names[0]}' is in two stages, and a plan would change each copy separately; "
             "untie it, or cut such that it is in one stage"
         )
+
+
+def call_and_facts(plan: Plan | None, trainer: Trainer) -> tuple[Given, Facts]:
+    """Return what the plan between the pipelines is settled from."""
+    return Given(plan or MEAN_GRADIENT), Facts(module=trainer.lightning_module, clip=largest_norm(trainer))

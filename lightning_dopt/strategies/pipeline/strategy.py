@@ -30,12 +30,12 @@ from lightning_dopt.lightning import (
 )
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.base.checks import refuse_unequal_ranks
-from lightning_dopt.strategies.base.clipping import clips_for, largest_norm
+from lightning_dopt.strategies.base.clipping import clips_for
 from lightning_dopt.strategies.base.collectives import StartMethod
 from lightning_dopt.strategies.base.facts import shared_facts
 from lightning_dopt.strategies.base.measured import metrics_of
 from lightning_dopt.strategies.base.meter import log_ledger
-from lightning_dopt.strategies.base.settle import Facts, Given, settle
+from lightning_dopt.strategies.base.settle import settle
 from lightning_dopt.strategies.base.whole import around_loops
 from lightning_dopt.strategies.local_learning import LocalBlocks, LocalRule
 from lightning_dopt.strategies.local_learning.attachment import attached, example_of
@@ -44,7 +44,7 @@ from lightning_dopt.strategies.pipeline.absent import explained
 from lightning_dopt.strategies.pipeline.checkpoints import PipelineCheckpoints, forget
 from lightning_dopt.strategies.pipeline.evaluation import PipelineEvaluation
 from lightning_dopt.strategies.pipeline.own_stages import loader_of
-from lightning_dopt.strategies.pipeline.replicas import MEAN_GRADIENT, PipelineReplicas, check_plan, refuse_ties
+from lightning_dopt.strategies.pipeline.replicas import PipelineReplicas, call_and_facts, check_plan, refuse_ties
 from lightning_dopt.strategies.pipeline.runtime import Link, Program, Replay, Schedule, Stage, make_pipeline
 from lightning_dopt.strategies.pipeline.runtime.cut import Balance
 from lightning_dopt.strategies.pipeline.runtime.engines import Engine as PipelineEngine
@@ -302,8 +302,7 @@ class PipelineStrategy(PipelineEvaluation):
             return
         assert self.parts is not None
         self.world.ledger = self.ledger
-        facts = Facts(module=trainer.lightning_module, clip=largest_norm(trainer))
-        plan = settle(Given(self.plan or MEAN_GRADIENT), facts, self._checkpoints.restored_plan)
+        plan = settle(*call_and_facts(self.plan, trainer), self._checkpoints.restored_plan)
         self.driver = self.replicas = PipelineReplicas(trainer, plan, self.world, self.parts.foreign)
         self.driver.check()
 

@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 import torch
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -46,14 +46,33 @@ def test_clipping_takes_the_norm_of_all_stages():
         torch.testing.assert_close(weights, {name: expected[name] for name in weights})
 
 
-def test_dion_spares_tables_with_any_name_unless_the_run_began_otherwise(tmp_path):
+def test_dion_spares_tables_with_any_name_also_in_a_run_that_began_otherwise(tmp_path):
     def job(rank):
-        plan, _ = fit(pipelines("dion"), rank // 2, 4)
-        assert "net.lookup.weight|net.scores.weight" in plan
-        saver = ModelCheckpoint(tmp_path, "saved", every_n_train_steps=5)
-        with mock.patch("lightning_dopt.strategies.base.settle.missed_tables", return_value=()):
-            _, earlier = fit(pipelines("dion"), rank // 2, 4, callbacks=[saver])
-        _, resumed = fit(pipelines("dion"), rank // 2, 4, tmp_path / "saved.ckpt")
-        torch.testing.assert_close(resumed, earlier)
+        def saving(name):
+            return [ModelCheckpoint(tmp_path / name, "saved", every_n_train_steps=5)]
 
-    on_ranks(job, 4, timeout=200)
+        plan, whole = fit(pipelines("dion"), rank // 2, 4, callbacks=saving("present"))
+        assert "net.lookup.weight|net.scores.weight" in plan
+        _, resumed = fit(pipelines("dion"), rank // 2, 4, tmp_path / "present/saved.ckpt")
+        torch.testing.assert_close(resumed, whole)
+
+        with mock.patch("lightning_dopt.strategies.base.settle.missed_tables", return_value=()):
+            fit(pipelines("dion"), rank // 2, 4, callbacks=saving("earlier"))
+        path = tmp_path / "earlier/saved.ckpt"
+        saved, begun = torch.load(path, weights_only=True)["state_dict"], {}
+
+        def note(trainer, module):
+            begun.update({name: p.detach().clone() for name, p in trainer.strategy.replicas.engine.parameters.items()})
+
+        with mock.patch("lightning_dopt.strategies.pipeline.checkpoints.rank_zero_warn") as warn:
+            later_plan, weights = fit(
+                pipelines("dion"), rank // 2, 4, path, callbacks=[LambdaCallback(on_train_start=note)]
+            )
+        assert "has another plan" in warn.call_args.args[0]
+        assert later_plan == plan
+        assert begun
+        torch.testing.assert_close(begun, {name: saved[name] for name in begun})
+        return weights
+
+    first, _, other_pipeline, _ = on_ranks(job, 4, timeout=200)
+    torch.testing.assert_close(first, other_pipeline)
