@@ -44,11 +44,14 @@ STRATEGIES = {
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("ends_by", ["steps", "epochs"])
 @pytest.mark.parametrize("name", STRATEGIES)
-def test_a_fit_ends_with_the_model_of_its_last_validation(name, tmp_path):
+def test_a_fit_ends_with_the_model_of_its_last_validation(name, ends_by, tmp_path):
+    length = {"max_steps": 12} if ends_by == "steps" else {"max_epochs": 3, "limit_train_batches": 4}
+
     def fit(stops_at=None, path=None):
         module, notes = Regressor(large, partial(torch.optim.Adam, lr=1e-3)), Notes(stops_at)
-        made = trainer(STRATEGIES[name](), max_steps=12, val_check_interval=4, limit_val_batches=1, callbacks=[notes])
+        made = trainer(STRATEGIES[name](), val_check_interval=4, limit_val_batches=1, callbacks=[notes], **length)
         made.fit(module, regression(512), regression(), ckpt_path=path)
         return made, notes, flat(module)
 
