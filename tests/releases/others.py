@@ -7,6 +7,7 @@ from tests.releases import (
     fine_tunes,
     low_rank,
     new_names,
+    own_parts,
     readers,
     servers,
     settled,
@@ -18,12 +19,13 @@ from tests.releases.archives import FROZEN, freeze
 
 
 def main():
-    for module in (two_nodes, low_rank, servers, shards, shares):
+    for module in (two_nodes, low_rank, servers, shards, shares, own_parts):
         freeze(module.FILE, module.files)
     for module in (new_names, fine_tunes, compared):
         for file in module.FILES.values():
             freeze(file, module.files)
     freeze(FROZEN / "0.9.0" / "beginnings.zip", new_names.beginnings)
+    freeze(own_parts.BEGINNINGS, own_parts.beginnings)
     for release, file in readers.FILES.items():
         freeze(file, partial(readers.files, names=readers.NAMES[release]))
     for file in fine_tunes.FILES_OF_SITES.values():

@@ -11,7 +11,7 @@ import torch
 from lightning_dopt import export, lowrank
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.comparison.records import Records
-from tests.releases import compared, fine_tunes, low_rank, new_names, removed, servers, shares, two_nodes
+from tests.releases import compared, fine_tunes, low_rank, new_names, own_parts, removed, servers, shares, two_nodes
 from tests.releases.archives import FROZEN, contents
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.filterwarnings("ignore")]
@@ -22,10 +22,13 @@ LOW_RANK += [pytest.param(file, "diagonal", {}, id=f"diagonal-{v}") for v, file 
 ON_SEVERAL_NODES = [pytest.param(runs, runs.FILE, id=runs.FILE.parent.name) for runs in (two_nodes, servers, shares)]
 ON_SEVERAL_NODES += [pytest.param(new_names, file, id=v) for v, file in new_names.FILES.items()]
 ON_SEVERAL_NODES += [pytest.param(fine_tunes, file, id=f"fine-tunes-{v}") for v, file in fine_tunes.FILES.items()]
-ON_SEVERAL_NODES += [pytest.param(removed, removed.FILE, id="removed")]
+ON_SEVERAL_NODES += [
+    pytest.param(removed, removed.FILE, id="removed"),
+    pytest.param(own_parts, own_parts.FILE, id="own parts"),
+]
 BEGINNINGS = {}
 """What each rank had at the first batch when a release resumed these runs, and the batches that it took."""
-for file in FROZEN.glob("*/beginnings.zip"):
+for file in FROZEN.glob("*/*beginnings.zip"):
     BEGINNINGS |= json.loads(zipfile.ZipFile(file).read("beginnings.json"))
 LONGER_STEPS = ("four_fast_gossip", "quarters", "far_slow_link")
 """Adam on four replicas, with an outer step."""
