@@ -126,8 +126,8 @@ bench: $(NEEDS)recipes  ## step times and bytes beside DDP's, also behind 100 an
 	$(BIN)/python -m benchmarks.compress.powersgd
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.compress.budgets --steps 60 --every 20
 
-gpu: $(NEEDS)recipes  ## codecs, strategies, resumed runs and speed on one GPU; writes them into docs/measurements/index.md
-	$(BIN)/python -m benchmarks.gpu --device $(DEVICE)
+gpu: $(NEEDS)recipes  ## times, losses and all cases on one GPU, in parts of nine minutes; PARTS=time runs one
+	$(BIN)/python -m benchmarks.gpu --device $(DEVICE) $(if $(PARTS),--parts $(PARTS))
 
 docs: $(NEEDS)docs  ## the documentation as a site, in site/
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict

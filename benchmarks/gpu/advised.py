@@ -1,17 +1,17 @@
 """What the advised names cost each GPU of two servers with two GPUs: memory, copies, launches, memory traffic and time.
 
-``python -m benchmarks.gpu.advised`` measures the mock GPU of the tests, and ``make gpu`` real ones, which stand for the two
-servers. All figures but the time count only the package's own kernels, without cache hits, over a whole round of steps.
+This is the part ``advised`` of ``make gpu``.
+All figures but the time count only the package's own kernels, without cache hits, over a whole round of steps.
 """
 
 from __future__ import annotations
 
-import argparse
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -22,14 +22,13 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 import lightning_dopt as dopt
-from benchmarks.gpu.hosted_machine import MOCK
-from benchmarks.gpu.ranks import Place, RankError, Ranks
+from benchmarks.gpu.part import Part, Row
+from benchmarks.gpu.ranks import MOCK, Place, ranks_for
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.engine.codec_ladder import CodecLadder
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.flat import stacks
 
-Row = dict[str, Any]
 DEVICES, ROUND = 2, 8
 """The GPUs of a server, and the steps in which each name does all that it does."""
 STEP, ONE_WAY = 0.33, 0.01
@@ -195,33 +194,15 @@ def figures(place: Place, name: str, width: int, depth: int) -> Row:
         torch.backends.cuda.matmul.allow_tf32 = False
 
 
-def rows(device: str, small: bool = False) -> Iterator[Row]:
-    """Yield the rows of the table, each with the figures of the GPU that has most. A CPU has no copies and no memory of its own."""
-    width, depth = (32, 2) if small else (2048, 16) if device == "cuda" else (256, 16)
-    shares = device == "cuda" and torch.cuda.device_count() < 2 * DEVICES
-    with closing(Ranks(*["tests.support.pretended_gpu"] * (device == MOCK), "benchmarks.gpu.advised")) as ranks:
+def advised(part: Part) -> None:
+    """Measure each name, with the figures of the GPU that has most. A CPU has no copies and no memory of its own."""
+    size = {"cuda": (2048, 16), MOCK: (256, 16), "cpu": (32, 2)}[part.device]
+    shares = part.device == "cuda" and torch.cuda.device_count() < 2 * DEVICES
+
+    def largest(name: str, seconds: float) -> Row:
+        found = ranks.run(figures, 2 * DEVICES, part.device, name, *size, shares=shares, timeout=seconds)
+        return {figure: max(each[figure] for each in found) for figure in found[0]}
+
+    with closing(ranks_for(part.device, __name__)) as ranks:
         for name in STRATEGIES:
-            row: Row = {"name": name, "error": ""}
-            try:
-                found = ranks.run(figures, 2 * DEVICES, device, name, width, depth, shares=shares)
-                row |= {figure: max(each[figure] for each in found) for figure in found[0]}
-            except RankError as problem:  # the others are of interest all the same
-                print(problem, file=sys.stderr)
-                row["error"] = str(problem).strip().splitlines()[-1][:300]
-            yield row
-
-
-def main() -> None:
-    """Print the table."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--device", choices=[MOCK, "cuda", "cpu"], default=MOCK, help=f"{MOCK} is the mock GPU")
-    parser.add_argument("--small", action="store_true", help="only show that it runs")
-    given = parser.parse_args()
-    for row in rows(given.device, given.small):
-        print(f"{row.pop('name')}: {row.pop('error')}")
-        for figure, value in row.items():
-            print(f"  {figure}: {value:.4g}", flush=True)
-
-
-if __name__ == "__main__":
-    main()
+            part.measure(name, partial(largest, name), 120)

@@ -22,12 +22,12 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_dopt as dopt
+from benchmarks.gpu.ranks import MOCK
 from lightning_dopt._utils.tensors import synchronize
 from lightning_dopt.engine import own_steps
 from lightning_dopt.sites.sender import OfferSender
 from lightning_dopt.strategies.machine.rounds import SiteRounds
 
-MOCK = "far"
 ROUND = 32
 RESULT = "result: "
 """Begins the line with the figures."""

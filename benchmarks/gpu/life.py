@@ -109,9 +109,7 @@ def _trainer(place: Place, row: Row, *more: L.Callback) -> L.Trainer:
             "lighthouse": (place.folder / "lighthouse").read_text(),
         }
         layout = {"devices": 1, "num_nodes": 1}
-    elif place.shares:
-        options["process_group_backend"] = "gloo"
-    elif row.nodes > 1 and place.accelerator != "cuda":
+    elif row.nodes > 1 and place.accelerator != "cuda" and not place.shares:
         # Real nodes on one machine would share GPUs, which NCCL refuses. There, `within` alone makes the two levels.
         devices = place.size // row.nodes
         os.environ.update(NODE_RANK=str(place.rank // devices), LOCAL_RANK=str(place.rank % devices))
@@ -220,7 +218,9 @@ def compare(found: Result, expected: Result, limit: float) -> float:
     return apart
 
 
-def check(ranks: Ranks, name: str, accelerator: str, real: bool = False, shares: bool = False) -> float:
+def check(
+    ranks: Ranks, name: str, accelerator: str, real: bool = False, shares: bool = False, timeout: float = 300.0
+) -> float:
     """Run a row on a device and on the CPU. Returns the largest distance of their weights, see :func:`compare`.
 
     Args:
@@ -229,6 +229,7 @@ def check(ranks: Ranks, name: str, accelerator: str, real: bool = False, shares:
         accelerator: As in ``Trainer``.
         real: Whether the device has other kernels than the CPU. Then the run is also compared with an uninterrupted one there.
         shares: See :class:`~benchmarks.gpu.ranks.Place`.
+        timeout: The seconds of each run.
 
     Raises:
         AssertionError: the runs differ.
@@ -243,10 +244,10 @@ def check(ranks: Ranks, name: str, accelerator: str, real: bool = False, shares:
     limits = {reference: max(limit, row.by_timing) for reference, limit in limits.items()}
 
     def distance(seed: int) -> float:
-        found = ranks.run(live, row.ranks, accelerator, name, True, seed, shares=shares)
+        found = ranks.run(live, row.ranks, accelerator, name, True, seed, shares=shares, timeout=timeout)
         distances = []
         for reference, limit in limits.items():
-            expected = ranks.run(live, row.ranks, reference, name, row.restarts, seed, shares=shares)
+            expected = ranks.run(live, row.ranks, reference, name, row.restarts, seed, shares=shares, timeout=timeout)
             distances += [compare(*pair, limit) for pair in zip(found, expected, strict=True)]
         return max(distances)
 

@@ -29,6 +29,10 @@ import lightning as L  # noqa: N812
 import torch
 import torch.distributed as dist
 
+from benchmarks.stopwatch.machines import as_own_host
+
+MOCK = "far"
+"""The mock GPU of the tests."""
 MOST = 6
 """Ranks of the largest job."""
 _HOST = "127.0.0.1"
@@ -43,7 +47,7 @@ class Place:
         size: The number of ranks.
         accelerator: As in ``Trainer``.
         folder: A new folder that all ranks see.
-        shares: Whether ranks share one GPU, which NCCL refuses: each is then a node of its own, and uses gloo.
+        shares: Whether ranks share one GPU. NCCL allows that only to different hosts, so each then passes for a node.
     """
 
     rank: int
@@ -126,6 +130,11 @@ class Ranks:
         self._server.join()
 
 
+def ranks_for(device: str, module: str) -> Ranks:
+    """Return ranks that have imported a module, and know the device."""
+    return Ranks(*["tests.support.pretended_gpu"] * (device == MOCK), module)
+
+
 def _import(modules: Sequence[str]) -> None:
     gc.disable()  # imports create millions of objects that all stay
     for name in modules:
@@ -135,7 +144,7 @@ def _import(modules: Sequence[str]) -> None:
 
 
 def _serve(client: Connection, modules: Sequence[str]) -> None:
-    os.environ.update(GLOO_SOCKET_IFNAME="lo", MASTER_ADDR=_HOST)
+    os.environ.update(GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo", MASTER_ADDR=_HOST)
     torch.set_num_threads(1)
     _import(modules)
     pool = _Pool()
@@ -161,6 +170,7 @@ class _Pool:
     def __init__(self) -> None:
         self.pipes: list[Connection] = []
         self.processes: list[Any] = []
+        self.shares = False
 
     def _grow(self, size: int) -> None:
         context = get_context("fork")
@@ -173,6 +183,9 @@ class _Pool:
 
     def run(self, places: list[Place], job: bytes, timeout: float) -> list[bytes] | str:
         """The pickled results, or the text of the first failure."""
+        if places[0].shares != self.shares:  # NCCL reads the name of its host only once
+            self.close()
+            self.shares = places[0].shares
         self._grow(len(places))
         waiting = self.pipes[: len(places)]
         waiting[0].send((places[0], job, 0, timeout))
@@ -243,6 +256,8 @@ def _run_job(server: Connection, place: Place, job: bytes, port: int, timeout: f
         server.send(port)
     node, local = (place.rank, 0) if place.shares else (0, place.rank)
     os.environ.update(MASTER_PORT=str(port), NODE_RANK=str(node), LOCAL_RANK=str(local))
+    if place.shares:
+        os.environ.update(as_own_host(node))
     faulthandler.dump_traceback_later(timeout, file=sys.__stderr__ or sys.stderr)
     try:
         function, args = pickle.loads(job)

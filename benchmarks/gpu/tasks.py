@@ -54,7 +54,8 @@ def _files(place: Place, write: Callable[[Path], None]) -> Path:
     return shared
 
 
-def _write_pictures(folder: Path) -> None:
+def write_pictures(folder: Path) -> None:
+    """Write dark and light noise in three splits."""
     from PIL import Image
 
     generator = torch.Generator().manual_seed(0)
@@ -73,7 +74,7 @@ def vision(place: Place) -> Task:
 
     narrow = {"channels": [4, 4, 4, 4], "stem_width": 4}
     module = Finetune("resnet10t", image_size=64, pretrained=False, model_args=narrow, optimizer="sgd", lr=0.01)
-    data = {"datamodule": PictureFolder(str(_files(place, _write_pictures)), batch_size=4, num_workers=0)}
+    data = {"datamodule": PictureFolder(str(_files(place, write_pictures)), batch_size=4, num_workers=0)}
     images: Any = torch.randn(4, 3, 64, 64, generator=torch.Generator().manual_seed(0))
     return Task(module, data, data, data, {"dataloaders": DataLoader(images, batch_size=2)})
 

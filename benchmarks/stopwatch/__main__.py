@@ -7,19 +7,13 @@ holds are not repeated, so it continues after an interruption. ``DOPT_BENCHMARK_
 from __future__ import annotations
 
 import argparse
-import json
-import os
-import subprocess
-import sys
-import tempfile
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 from benchmarks import tables
-from benchmarks.stopwatch import cells, report
+from benchmarks.stopwatch import cells, machines, report
 from benchmarks.stopwatch.fit import LIMIT
 from benchmarks.stopwatch.jobs import JOBS
-from benchmarks.support import ranks, whole_runs
+from benchmarks.support import whole_runs
 
 
 def measure(fit: cells.Fit) -> whole_runs.Result:
@@ -30,18 +24,10 @@ def measure(fit: cells.Fit) -> whole_runs.Result:
 
 
 def _run(fit: cells.Fit) -> whole_runs.Result:
-    command = [sys.executable, "-m", "benchmarks.stopwatch.fit", fit.job, fit.method.name, str(fit.method.setting)]
-    command.append(f"--seed={fit.seed}")
+    words = [fit.job, fit.method.name, str(fit.method.setting), f"--seed={fit.seed}"]
     if fit.is_short:
-        command.append(f"--max-steps={cells.SHORT}")
-    if fit.link is not None:
-        command = [*ranks.behind_links(2, fit.link.mbit, fit.link.round_trip / 2), *command]
-    with tempfile.TemporaryDirectory() as folder:
-        out = Path(folder, "result.json")
-        environment = dict(os.environ, OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")
-        subprocess.run([*command, f"--json={out}"], env=environment, check=True)
-        result: whole_runs.Result = json.loads(out.read_text())
-    return result
+        words.append(f"--max-steps={cells.SHORT}")
+    return machines.run("benchmarks.stopwatch.fit", words, fit.method.machines, fit.link)
 
 
 def main() -> None:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from benchmarks import tables
 from benchmarks.stopwatch.fit import ALONE, DDP, HOOK, KEPT, LIMIT, Method
 from benchmarks.stopwatch.jobs import JOBS, QUICK
+from benchmarks.stopwatch.machines import Link
 from benchmarks.support import whole_runs
 
 RESULTS = tables.RESULTS / "stopwatch.json"
@@ -21,20 +22,6 @@ AS_GOOD = 1.03
 SEEDS = (1, 2, 3)
 SHORT = 4
 """The optimizer steps from which the time of DDP without a hook is extended on the slow link, where each takes seconds."""
-
-
-class Link(NamedTuple):
-    """Mbit/s in each direction, and the milliseconds of a round trip."""
-
-    mbit: int
-    round_trip: int = 0
-
-    def __str__(self) -> str:
-        if self.round_trip:
-            return f"{self.mbit:,} Mbit/s, round trips of {self.round_trip} ms"
-        return f"{self.mbit:,} Mbit/s"
-
-
 FAST, SLOW = LINKS = Link(1000), Link(50, 50)
 SEARCHED_ON = {DDP: FAST, HOOK: SLOW}
 

@@ -15,11 +15,11 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer, seed_everything
 from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor
-from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.nn import functional
 from torch.utils.data import DataLoader
 
 import lightning_dopt  # noqa: F401
+from benchmarks.stopwatch.baselines import ONE_BUCKET, PowerSGD
 from benchmarks.stopwatch.jobs import HELD_OUT, JOBS, Job
 
 ALONE = "one"
@@ -29,8 +29,6 @@ KEPT = "slow_link with whole batches"
 """Each machine keeps the batch of one, so that the same epochs have half the steps."""
 HOOK = "hook"
 DDP = "ddp"
-_ONE_BUCKET = 10_000
-"""In MiB. With several buckets, the hook's chained collectives can hang over gloo."""
 
 
 class Method(NamedTuple):
@@ -77,18 +75,6 @@ class Module(LightningModule):
         return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
 
-class PowerSGD(Callback):
-    """Registers torch's hook, which Lightning does only on CUDA."""
-
-    def __init__(self, rank: int) -> None:
-        self.rank = rank
-
-    def on_train_start(self, trainer: Trainer, module: LightningModule) -> None:
-        state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=self.rank, start_powerSGD_iter=2)
-        wrapper: Any = trainer.strategy.model
-        wrapper.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
-
-
 class Stopwatch(Callback):
     """Counts seconds from its creation."""
 
@@ -123,7 +109,7 @@ class Stopwatch(Callback):
 
 def _strategy(method: Method) -> Any:
     if method.name == HOOK:
-        return DDPStrategy(bucket_cap_mb=_ONE_BUCKET)
+        return DDPStrategy(bucket_cap_mb=ONE_BUCKET)
     return {ALONE: "auto", LIMIT: "auto", KEPT: "slow_link"}.get(method.name, method.name)
 
 

@@ -8,9 +8,10 @@ from typing import Any
 
 from benchmarks import tables
 from benchmarks.stopwatch import cells
-from benchmarks.stopwatch.cells import ADVISED, LINKS, OURS, SLOW, Link
+from benchmarks.stopwatch.cells import ADVISED, LINKS, OURS, SLOW
 from benchmarks.stopwatch.fit import ALONE, DDP, HOOK, KEPT, LIMIT, Method
 from benchmarks.stopwatch.jobs import JOBS, QUICK
+from benchmarks.stopwatch.machines import Link
 
 COMMAND = "python -m benchmarks.stopwatch"
 HARDWARE = "two emulated machines, each with one core of an AMD EPYC or an Intel Xeon"
