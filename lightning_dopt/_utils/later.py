@@ -131,7 +131,8 @@ def to_host(numbers: Tensor) -> tuple[Tensor, Callable[[], None]]:
 
 def _start_copy(numbers: Tensor) -> tuple[Tensor, Any]:
     can_pin = numbers.device.type != "mps"  # where pinned tensors have landed on the device
-    host = torch.empty(numbers.shape, dtype=numbers.dtype, pin_memory=can_pin).copy_(numbers, non_blocking=can_pin)
+    host = torch.empty(numbers.shape, dtype=numbers.dtype, device="cpu", pin_memory=can_pin)
+    host.copy_(numbers, non_blocking=can_pin)
     event = getattr(torch, numbers.device.type).Event()
     event.record()
     return host, event

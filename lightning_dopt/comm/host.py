@@ -15,7 +15,7 @@ def on_host(tensor: Tensor) -> bool:
 
 def host_buffer(tensor: Tensor) -> Tensor:
     """Return an empty host tensor of the same shape and type, pinned if ``tensor`` is on a CUDA device."""
-    return torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=tensor.is_cuda)
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=tensor.is_cuda)
 
 
 def upload(numbers: Sequence[float], dtype: torch.dtype, device: torch.device) -> Tensor:

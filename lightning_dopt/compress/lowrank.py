@@ -452,7 +452,7 @@ def _unit(q: Tensor) -> Tensor:
 
 def _gaussian(b: int, r: int, generator: torch.Generator, like: Tensor) -> Tensor:
     """Standard normal numbers, drawn on the CPU so that every device gets the same."""
-    return torch.randn(b, r, generator=generator, dtype=torch.float32).to(like)
+    return torch.randn(b, r, generator=generator, dtype=torch.float32, device="cpu").to(like)
 
 
 def _empty_like(xs: Sequence[Tensor]) -> list[Tensor]:

@@ -107,7 +107,7 @@ class Channel:
             by_neighbor=self.by_neighbor,
         )
         self.exchanges = sync.combine.exchanges(sync.topology, world.size)
-        self.side = SideStream(lane.live.device) if sync.apply.overlaps else None
+        self.side = SideStream(lane.live.device, shared=True) if sync.apply.overlaps else None
         """Packs and unpacks messages while training continues."""
         self._set_transport(*self._choose_transport())
         if any(piece.codec.rounds_sums for piece in self.encoder.packing.pieces):

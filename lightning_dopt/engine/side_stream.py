@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 import torch
@@ -30,6 +31,11 @@ def has_streams(device: torch.device) -> bool:
     return device.type not in WITHOUT_STREAMS and isinstance(getattr(functions, "Stream", None), type)
 
 
+@cache
+def _shared_stream(functions: Any, _: torch.device) -> Any:
+    return functions.Stream()
+
+
 class SideStream:
     """A stream that runs next to the device's current one.
 
@@ -38,11 +44,13 @@ class SideStream:
 
     Args:
         device: Device of the messages.
+        shared: Whether all such objects of the device have one stream. CUDA's allocator keeps a pool for each stream, so only
+            then can one message reuse the scratch space of another.
     """
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device, shared: bool = False) -> None:
         self._functions = functions_of(device) if has_streams(device) else torch.cpu
-        self._stream = self._functions.Stream()
+        self._stream = _shared_stream(self._functions, device) if shared else self._functions.Stream()
         self._deferred_checks: list[tuple[torch.Tensor, _later.Act]] = []
 
     @contextmanager

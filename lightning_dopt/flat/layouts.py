@@ -114,11 +114,11 @@ class Places:
             name, value = values.popitem()
             tensor = self.tensors[name]
             slot = self.slots[name]
-            if self._in_buffer(value):
-                # The value may be a permuted view of this very slot, and a copy must not overlap its source.
-                slot.copy_(value.clone())
-            else:
+            if not self._in_buffer(value):
                 slot.copy_(value)
+            elif not value.is_contiguous():
+                # The value is a permuted view of this very slot, and a copy must not overlap its source.
+                slot.copy_(value.clone())
             tensor.data = slot
             if name in self._strides and tensor.is_leaf and _is_strided(tensor.grad):
                 tensor.grad = _like(slot, tensor.grad)
@@ -147,7 +147,8 @@ class Places:
         values = {name: v.clone() if self._in_buffer(self._homes[name]) else v for name, v in values.items()}
         for name, strides in self._strides.items():
             value = self.tensors[name].data
-            self.tensors[name].data = value.as_strided(value.shape, strides).copy_(value.clone())
+            strided = value.as_strided(value.shape, strides)
+            self.tensors[name].data = strided if _has_order(value, strided) else strided.copy_(value.clone())
         for name, value in values.items():
             self.tensors[name].data = self._homes[name].copy_(value)
         self._gathered = False
@@ -233,7 +234,14 @@ def _like(layout: Tensor, value: Tensor) -> Tensor:
     """Return ``value`` with the strides of ``layout``."""
     if value.stride() == layout.stride():
         return value
+    if _has_order(value, layout):
+        return value.as_strided(layout.shape, layout.stride())
     return value.new_empty_strided(layout.shape, layout.stride()).copy_(value)
+
+
+def _has_order(value: Tensor, layout: Tensor) -> bool:
+    """Whether at most the strides of dimensions of length one differ, as for a 1x1 convolution in ``channels_last``."""
+    return value.is_contiguous() and layout.is_contiguous()
 
 
 def _is_strided(gradient: Tensor | None) -> TypeGuard[Tensor]:

@@ -7,12 +7,14 @@ import io
 import time
 import warnings
 from datetime import timedelta
+from functools import partial
 from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch import Callback, seed_everything
+from torch.utils.data import DataLoader, DistributedSampler
 
 import lightning_dopt as dopt
 from benchmarks.gpu.life import weights_of
@@ -25,6 +27,7 @@ from lightning_dopt.outer.isotropic import Isotropic
 from tests.support.device_tools import DEVICE, MARKS, device_ranks, waits
 
 pytestmark = MARKS
+SLOW_LINK = {"link": dopt.Link(mbit=0.01), "link_step_seconds": 0.1}
 
 
 @pytest.fixture(scope="module")
@@ -335,3 +338,47 @@ def test_ranks_that_drift_apart_are_united(device, plan):
     assert one.equal(other)
     assert warned == 1
     assert device.run(drifting, 2, DEVICE, plan, 0.0)[0][1] == 0
+
+
+# ---------------------------------------------------------------------- the default device, and streams
+
+
+def with_a_default_device(place, strategy, default):
+    seed_everything(0, verbose=False)
+    module, samples = Classifier(norm=False), loader(32).dataset
+    # Torch's own sampler cannot shuffle under another default device.
+    batches = DataLoader(samples, 4, sampler=DistributedSampler(samples, place.size, place.rank, shuffle=False))
+    torch.set_default_device(default)
+    try:
+        trainer = place.trainer(strategy(), max_steps=12, enable_checkpointing=True)
+        trainer.fit(module, batches, batches)
+    finally:
+        torch.set_default_device(None)
+    return weights_of(module)
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        partial(dopt.SlowLinkStrategy, **SLOW_LINK),
+        partial(dopt.SlowLinkStrategy, 4, bits=1, process_group_backend="gloo"),
+        partial(dopt.CompressedDDPStrategy, "adaptive", **SLOW_LINK),
+        partial(dopt.CompressedDDPStrategy, dopt.LowRank(2)),
+        partial(dopt.GossipStrategy, codec="rounded", outer_step=True),
+        partial(dopt.PooledStrategy, 4),
+    ],
+    ids=["slow_link", "one bit over gloo", "adaptive_ddp", "low rank", "fast_gossip", "pooled"],
+)
+def test_the_default_device_changes_no_weight(device, strategy):
+    usual, other = (device.run(with_a_default_device, 2, DEVICE, strategy, default) for default in ("cpu", DEVICE))
+    torch.testing.assert_close(other, usual, rtol=0, atol=1e-6)
+
+
+def streams_of_fragments(place):
+    with mock.patch.object(torch.far, "stream", wraps=torch.far.stream) as entered:
+        fit(place, dopt.SlowLinkStrategy(8, fragments=4, process_group_backend="gloo"), 16)
+    return len({id(call.args[0]) for call in entered.call_args_list})
+
+
+def test_all_fragments_share_one_stream(device):
+    assert device.run(streams_of_fragments, 2, DEVICE) == [1, 1]

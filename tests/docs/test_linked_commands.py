@@ -57,8 +57,7 @@ NOT_HERE = {
     "dopt chat my_model --prompt new.jpg": "needs an export; tests/recipes/test_use_job.py asks one of texts",
     "dopt predict my_model new_photos": "needs an export too; tests/recipes/test_evaluation.py predicts",
     "make gpu": "needs a GPU",
-    "python -m benchmarks.gpu --rows diloco": "needs a GPU; tests/benchmarks/test_gpu_program.py adds `--device cpu`",
-    "make gpu DEVICE=cpu": "takes long; tests/benchmarks/test_gpu_program.py runs one row of its program",
+    "make gpu DEVICE=cpu": "takes long; tests/benchmarks/test_gpu_program.py runs rows of its parts",
     "make run": "takes minutes of a quiet machine; tests/recipes/test_demo_same_time.py runs it in small",
     "make test": "is this suite",
 }

@@ -12,6 +12,7 @@ import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
 
 import lightning_dopt as dopt
 from benchmarks.compress.compressors import COMPRESSORS
@@ -49,6 +50,35 @@ def test_no_method_depends_on_the_layout(name):
         warnings.simplefilter("ignore")
         expected = simulated(plan_of(name), torch.contiguous_format)
         torch.testing.assert_close(simulated(plan_of(name), LAST), expected, rtol=0, atol=1e-6)
+
+
+class Copies(TorchDispatchMode):
+    count = 0
+
+    def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
+        self.count += operation.overloadpacket.__name__ in ("copy_", "clone")
+        return operation(*args, **kwargs or {})
+
+
+def copies_in_a_step(kernel, layout):
+    def init(rank):
+        return {"weight": drawn((8, 4, kernel, kernel), 0).to(memory_format=layout)}
+
+    def backward(rank, weights, step):
+        assert weights["weight"].stride() == init(rank)["weight"].stride()
+        weights["weight"].grad = torch.ones_like(weights["weight"])
+
+    plan = plans.fast_gossip()
+    run = dopt.Simulation(plan, 2, init, backward, accepted(plan)).run(1)
+    with Copies() as copies:
+        run.run(1)
+    return copies.count / 2
+
+
+@pytest.mark.parametrize(("kernel", "more"), [(1, 0), (3, 6)])
+def test_gossip_permutes_a_weight_once_in_a_step_and_only_if_its_order_differs(kernel, more):
+    """Each way, the weight takes two copies and its gradient one."""
+    assert copies_in_a_step(kernel, LAST) == copies_in_a_step(kernel, torch.contiguous_format) + more
 
 
 def test_overlaps_are_found():

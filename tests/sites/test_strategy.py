@@ -392,6 +392,13 @@ def test_a_sharded_site_is_not_taken_for_replicas():
     assert not isinstance(strategy, dopt.ReplicaStrategy)
 
 
+def test_a_sharded_site_refuses_gloo_between_gpus_before_it_connects():
+    strategy = dopt.SiteStrategy("/nowhere", inside="sharded", process_group_backend="gloo")
+    strategy.parallel_devices = [torch.device("cuda", index) for index in range(2)]
+    with pytest.raises(ValueError, match="remove process_group_backend"):
+        strategy.setup_environment()
+
+
 def test_fast_dev_run_leaves_the_store_alone(tmp_path):
     alone(tmp_path / "run", Regressor(), fast_dev_run=True)
     assert not (tmp_path / "run").exists()

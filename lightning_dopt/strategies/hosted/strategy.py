@@ -629,3 +629,13 @@ class ShardedSiteStrategy(AtSite, ShardedStrategy):
                 f"{OWNER}(sharding={sharding!r}): the ranks of a machine must read different batches; remove split"
             )
         return sharding
+
+    @override
+    def setup_environment(self) -> None:
+        """Refuse gloo between GPUs, where gathering a DTensor kills the process (pytorch/pytorch#152645)."""
+        if self.process_group_backend == "gloo" and self.num_processes > 1 and self.root_device.type == "cuda":
+            raise RefusalError(
+                f"{OWNER}(inside='sharded', process_group_backend='gloo'): gloo cannot gather shards on GPUs; "
+                "remove process_group_backend"
+            )
+        super().setup_environment()
