@@ -199,6 +199,11 @@ def count_one_more_step(trainer: Trainer) -> None:
     trainer.fit_loop.epoch_loop._batches_that_stepped += 1
 
 
+def checkpoint_connector(trainer: Trainer) -> Any:
+    """The object that restores the schedulers. No hook runs between their creation and that under all strategies."""
+    return trainer._checkpoint_connector
+
+
 def keep_share_of_epoch(trainer: Trainer, batches_before: int) -> None:
     """Let a resumed epoch of another length continue at the same share of it, at the start of a step."""
     counts: Any = trainer.fit_loop.epoch_loop.batch_progress.current

@@ -30,13 +30,35 @@ def linear(optimizer: Any, steps: int) -> Any:
     return lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)
 
 
+def custom(optimizer: Any, steps: int) -> Any:
+    class Falling(lr_scheduler.LRScheduler):
+        def get_lr(self) -> list[float]:
+            return [rate * (1 - self.last_epoch / steps) for rate in self.base_lrs]
+
+    return Falling(optimizer)
+
+
+class Counting:
+    """A function that takes the step from the number of its calls."""
+
+    def __init__(self, steps: int) -> None:
+        self.steps = steps
+        self.calls = -1
+
+    def __call__(self, _: int) -> float:
+        self.calls += 1
+        return 1 - self.calls / self.steps
+
+
 SCHEDULERS = {
     "restored length": linear,
     "new function": falling,
     "fixed function": lambda optimizer, _: falling(optimizer, BATCHES * EPOCHS),
     "one cycle": lambda optimizer, steps: lr_scheduler.OneCycleLR(optimizer, 0.1, steps),
+    "custom class": custom,
+    "counting function": lambda optimizer, steps: lr_scheduler.LambdaLR(optimizer, Counting(steps)),
     "both": lambda optimizer, steps: lr_scheduler.SequentialLR(
-        optimizer, [falling(optimizer, steps), linear(optimizer, steps)], [steps // 2]
+        optimizer, [lr_scheduler.LambdaLR(optimizer, lambda _: 1.0), linear(optimizer, steps - 1)], [1]
     ),
 }
 
@@ -52,8 +74,9 @@ class Scheduled(Regressor):
 
     def configure_optimizers(self) -> Any:
         optimizer = torch.optim.SGD(self.parameters(), 0.1)
-        scheduler = SCHEDULERS[self.kind](optimizer, self.trainer.estimated_stepping_batches)
-        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+        steps = self.trainer.estimated_stepping_batches
+        schedulers = [SCHEDULERS[kind](optimizer, steps) for kind in self.kind.split(", ")]
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"} for scheduler in schedulers]
 
     def training_step(self, batch: Any, batch_idx: int) -> Any:
         loss = self.loss(batch)
@@ -113,7 +136,7 @@ def assert_follows(rates: list[tuple[float, float]], steps: int = BATCHES * EPOC
         assert -1e-9 <= rate / 0.1 - (1 - done) < 1 / steps - 1e-9
 
 
-@pytest.mark.parametrize("kind", ["restored length", "new function", "fixed function"])
+@pytest.mark.parametrize("kind", ["restored length", "new function", "fixed function", "counting function"])
 def test_there_and_back(kind: str, tmp_path: Path) -> None:
     starts = [(1, 0.75), (2, 1.0), (2, 1.5), (1, 2.25), (3, 0)]
     for (_, saved_at), rates in zip(starts, rates_of(kind, starts, tmp_path)[1:], strict=False):
@@ -165,6 +188,19 @@ def test_from_the_end_of_an_epoch(before: int, after: int, after_validation: boo
     assert_follows(rates)
 
 
+@pytest.mark.parametrize(("before", "after", "is_manual"), [(1, 2, False), (2, 1, False), (2, 1, True)])
+def test_a_custom_class_takes_the_length_of_the_new_start(
+    before: int, after: int, is_manual: bool, tmp_path: Path
+) -> None:
+    _, rates = rates_of("custom class", [(before, 0.5), (after, 0)], tmp_path, is_manual)
+    assert_follows(rates, BATCHES * EPOCHS // after)
+
+
+def test_a_function_beside_a_scheduler_of_torch_takes_the_new_length(tmp_path: Path) -> None:
+    _, rates = rates_of("both", [(1, 0.5), (2, 0)], tmp_path)
+    assert [rate for _, rate in rates] == pytest.approx([0.1 * (1 - done) * 36 / 35 for done, _ in rates], abs=1e-9)
+
+
 def test_schedules_of_two_lengths_are_refused(tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match=f"{RefusalError.__name__}: .*resume with 1 rank"):
-        rates_of("both", [(1, 0.5), (2, 0)], tmp_path)
+        rates_of("fixed function, new function", [(1, 0.5), (2, 0)], tmp_path)

@@ -34,17 +34,6 @@ def whole_steps(steps: float) -> int:
     return math.ceil(steps - 1e-6)
 
 
-def probe(function: Any, steps: Iterable[int]) -> list[str]:
-    """Return the factors of a ``LambdaLR``'s function at some steps."""
-    factors = []
-    for step in steps:
-        try:
-            factors.append(f"{float(function(step)):.9g}")
-        except Exception:  # the user's function need not be defined beyond its last step
-            break
-    return factors
-
-
 @contextmanager
 def out_of_order(schedulers: Iterable[Any]) -> Iterator[None]:
     """Within the block, torch does not warn of a scheduler that takes its first step before its optimizer has."""

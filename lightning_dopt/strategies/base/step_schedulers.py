@@ -7,19 +7,17 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-from torch.optim.lr_scheduler import LambdaLR
-
 from lightning_dopt._utils.patch import patch, patched, wrap
 from lightning_dopt.checkpoints import _private_loops as loops
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_info
-from lightning_dopt.strategies.base import schedules
+from lightning_dopt.strategies.base import lengths, schedules
 from lightning_dopt.strategies.base.loop import TrainerLoop
 
 KEY = "lightning_dopt.schedules"
 """Entry of a checkpoint with the epoch that its schedulers were built for. Without it, they move once in each step."""
-_PROBES = 32
-"""The number of steps, evenly spaced over a schedule, at which two functions are compared."""
+_SAME = 0.01
+"""Two lengths that differ by less than this share count as one."""
 
 
 def schedulers_of(trainer: Any) -> list[Any]:
@@ -102,6 +100,14 @@ class ResumedSchedulers(StepSchedulers):
         self._follows = False
         self._built_for = 0
         """The steps of an epoch in the schedules; 0 if epochs have no known length or number."""
+        self._built: list[dict[str, Any]] = []
+        """The states of the followers before a checkpoint was loaded into them."""
+        wrap(self._patches, loops.checkpoint_connector(trainer), "restore_lr_schedulers", self._restore)
+
+    def _restore(self, restore: Callable[[], None]) -> None:
+        if self.loaded is not None:
+            self._built = [scheduler.state_dict() for scheduler in self._followers]
+        restore()
 
     @property
     def _followers(self) -> list[Any]:
@@ -117,14 +123,12 @@ class ResumedSchedulers(StepSchedulers):
         """Add the entry to a checkpoint that has schedulers."""
         trainer = self._trainer
         if self._built_for and checkpoint.get("lr_schedulers") and self._followers:
-            length = self._built_for * trainer.max_epochs
             checkpoint[KEY] = {
                 "ranks": trainer.world_size,
                 "batches": trainer.num_training_batches,
                 "built_for": self._built_for,
                 "position": self.position if self._follows else None,
-                "length": length,
-                "factors": [_factors(scheduler, length) for scheduler in self._followers],
+                "length": self._built_for * trainer.max_epochs,
             }
 
     def start(self) -> None:
@@ -135,43 +139,67 @@ class ResumedSchedulers(StepSchedulers):
         batches = trainer.num_training_batches
         self._built_for = self._steps_of(batches) if trainer.max_epochs > 0 and batches < math.inf else 0
         self._follows = False
-        if saved is None or not self._built_for:
+        if saved is None or not (self._built_for and self._built):
             return
         has_moved = saved["ranks"] != trainer.world_size and saved["built_for"] != self._built_for
         self._follows = has_moved or saved["position"] is not None
         if not self._follows:
             return
         self.position = saved["position"] or self._counted_position() or trainer.global_step
-        self._choose_length(saved)
+        self.take_over(self._patches)
+        if saved["built_for"] != self._built_for:
+            self._fit_length(saved)
         if saved["batches"] != batches:
             loops.keep_share_of_epoch(trainer, saved["batches"])
             rank_zero_info(
                 "An epoch has another length now, so the schedulers follow the share of the run that is done"
             )
-        self.take_over(self._patches)
         wrap(self._patches, trainer.fit_loop.epoch_loop, "update_lr_schedulers", self._update)
 
-    def _choose_length(self, saved: dict[str, Any]) -> None:
-        """A checkpoint restores the lengths in schedulers, but no functions. One that differs was built for this start."""
+    def _keeps_length(self, saved: dict[str, Any]) -> bool:
+        """Return whether the restored schedulers have the stored length. If not, they are as this start has built them."""
+        followers = self._followers
+        if all(map(lengths.is_restored_whole, followers)):
+            return True
+        restored = [scheduler.state_dict() for scheduler in followers]
+        _load(followers, self._built)
+        limit = self._trainer.max_steps if self._trainer.max_steps > 0 else math.inf
+        before = min(saved["length"], limit)
+        now = min(self._built_for * self._trainer.max_epochs, limit)
+        are_fixed = [
+            lengths.ends_at(scheduler, before, _SAME) and (before == now or not lengths.ends_at(scheduler, now, _SAME))
+            for scheduler in followers
+        ]
+        if not any(are_fixed):
+            return False
+        if not all(fixed or lengths.is_restored_whole(each) for fixed, each in zip(are_fixed, followers, strict=True)):
+            raise RefusalError(
+                f"with {self._trainer.world_size} rank(s), only some learning-rate schedules have the stored length; "
+                f"resume with {saved['ranks']} rank(s), or build all of them for trainer.estimated_stepping_batches"
+            )
+        _load(followers, restored)
+        return True
+
+    def _fit_length(self, saved: dict[str, Any]) -> None:
+        """Keep the restored schedulers, or else step those of this start to the share of the run that is done."""
         trainer = self._trainer
         followers = self._followers
-        factors = [_factors(scheduler, saved["length"]) for scheduler in followers]
-        if factors == saved["factors"]:
+        counts = [getattr(scheduler, "last_epoch", 0) for scheduler in followers]
+        if self._keeps_length(saved):
             self._built_for = saved["built_for"]
             return
-        pairs = zip(followers, factors, saved["factors"], strict=False)
-        if not all(isinstance(scheduler, LambdaLR) and now != before for scheduler, now, before in pairs):
-            raise RefusalError(
-                f"with {trainer.world_size} rank(s), some learning-rate schedules have a new length and others the stored "
-                f"one; resume with {saved['ranks']} rank(s), or keep the earlier length in each LambdaLR"
-            )
         stretch = self._built_for / saved["built_for"]
         if 0 < trainer.max_steps <= self._built_for * trainer.max_epochs:
             stretch = trainer.global_step / max(self.position, 1)
-        self.position = math.floor(self.position * stretch)
-        for scheduler in followers:
-            scheduler.last_epoch = math.floor(scheduler.last_epoch * stretch) - 1
-            schedules.move_to(scheduler, scheduler.last_epoch + 1)
+        # Many schedulers compute a learning rate from the one before.
+        for scheduler, state in zip(followers, self._built, strict=True):
+            for group, lr in zip(scheduler.optimizer.param_groups, state.get("_last_lr", ()), strict=False):
+                group["lr"] = lr
+        position, self.position = self.position * stretch, 0
+        self.move_to(position)
+        if not trainer.lightning_module.automatic_optimization:
+            for scheduler, count in zip(followers, counts, strict=True):
+                schedules.move_to(scheduler, math.floor(count * stretch))
 
     def _update(self, update: Callable[..., None], interval: str, update_plateau_schedulers: bool) -> None:
         trainer = self._trainer
@@ -193,8 +221,8 @@ class ResumedSchedulers(StepSchedulers):
         self._patches.close()
 
 
-def _factors(scheduler: Any, length: int) -> list[list[str]]:
-    """Return some values of the functions within a scheduler."""
-    steps = [length * part // _PROBES for part in range(_PROBES)]
-    own = [schedules.probe(function, steps) for function in getattr(scheduler, "lr_lambdas", ())]
-    return own + [factors for part in getattr(scheduler, "_schedulers", ()) for factors in _factors(part, length)]
+def _load(schedulers: list[Any], states: list[dict[str, Any]]) -> None:
+    """Give schedulers other states, but keep their peak learning rates, which a tuner may have found."""
+    for scheduler, state in zip(schedulers, states, strict=True):
+        peaks = {"base_lrs": scheduler.base_lrs} if "base_lrs" in state else {}
+        scheduler.load_state_dict(state | peaks)
