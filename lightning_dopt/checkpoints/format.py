@@ -19,7 +19,7 @@ from lightning_dopt.errors import RefusalError
 
 EXPORT_KEY = "lightning_dopt.export"
 """The entry of a checkpoint that describes its model for ``dopt export``."""
-FORMAT = 9
+FORMAT = 10
 HEADER = f"lightning_dopt format {FORMAT}, configuration 2"
 """The comment at the top of a saved configuration."""
 

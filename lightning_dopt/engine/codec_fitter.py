@@ -111,12 +111,12 @@ class CodecFitter(SharedTimes):
         shared, self._report = self._report, None
         if not isinstance(shared, list):
             return
-        step, negated_travel, is_masked = shared[:3]
-        # Earlier releases stored no round trip. Over NCCL, the convoy hides it.
-        if len(shared) > 3 and step > 0.0 and self.world.link is None and not self.world.sends_in_turn:
+        step, negated_travel, is_masked, negated_round_trip = shared
+        # Over NCCL, the convoy hides the round trip.
+        if step > 0.0 and self.world.link is None and not self.world.sends_in_turn:
             for gradients in self._gradients:
                 numel = sum(copy.lane.numel for copy in gradients.copies)
-                gradients.lag = numel * -shared[3] / (_BACKWARD * step)
+                gradients.lag = numel * -negated_round_trip / (_BACKWARD * step)
         ladder = self.ladder
         rung = ladder.rung
         if is_masked:

@@ -125,10 +125,13 @@ class InnerOptimizers:
         self._hooks.close()
 
 
-def before_update(optimizer: Optimizer, function: Callable[[Optimizer], None]) -> RemovableHandle:
+def before_update(
+    optimizer: Optimizer, function: Callable[[Optimizer], None], after_all_hooks: bool = False
+) -> RemovableHandle:
     """Call a function when ``step`` begins or, if it has a closure that computes the gradients, after that.
 
-    A compiled optimizer does not trace it.
+    A compiled optimizer does not trace it. With ``after_all_hooks``, a step without a closure gets an empty one, which runs
+    also after the hooks that are registered later.
     """
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -142,15 +145,22 @@ def before_update(optimizer: Optimizer, function: Callable[[Optimizer], None]) -
         optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
-        if closure is None:
+        if closure is None and not after_all_hooks:
             function(optimizer)
             return None
-        extended = partial(closure_and_function, closure, optimizer)
+        extended = partial(closure_and_function, ignore if closure is None else closure, optimizer)
         if len(args) > 1:
             return (args[0], extended, *args[2:]), kwargs
         return args, kwargs | {"closure": extended}
 
     return optimizer.register_step_pre_hook(hook)
+
+
+def after_update(optimizer: Optimizer, hook: Callable[..., None]) -> RemovableHandle:
+    """Register a hook for the end of ``step`` that precedes all others."""
+    handle = optimizer.register_step_post_hook(hook)
+    handle.hooks_dict_ref().move_to_end(handle.id, last=False)  # type: ignore[union-attr]
+    return handle
 
 
 class AroundStep:

@@ -7,6 +7,9 @@ From three on, all weights but embedding tables get these options during an upda
     lr           * sqrt(n / 2)
     weight_decay / sqrt(n / 2)      averaging does not weaken a decoupled decay
 
+A learning rate that is large beside the weights may be close to the one at which training breaks down. So the factor raises it
+at most to 3 % of the median size of the matrices at the start of the run, and never lowers it.
+
 Tables have no outer step, so they get the whole factor, also under plain gossip::
 
     lr           * sqrt(n)
@@ -22,13 +25,18 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
+from statistics import median_low
 from typing import Any
 
+import torch
 from torch import Tensor, optim
 from torch.optim import Optimizer
+from typing_extensions import override
 
+from lightning_dopt._utils.tensors import local, wide
 from lightning_dopt.combine import Mixing, Repeated
-from lightning_dopt.engine.inner import before_update
+from lightning_dopt.engine.carried import Carried
+from lightning_dopt.engine.inner import after_update, before_update
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.outer.inner import innermost
 from lightning_dopt.plan import Plan, Sync
@@ -37,6 +45,8 @@ Group = dict[str, Any]
 
 MOST_REPLICAS = 8
 """The options follow the replicas up to this number."""
+LONGEST_STEP = 0.03
+"""The share of the weights' size up to which the learning rate of layers is raised."""
 _OPTIMIZERS = (
     optim.Adam,
     optim.AdamW,
@@ -50,16 +60,20 @@ _OPTIMIZERS = (
 """These divide by the size of past gradients."""
 
 
-class InnerSteps:
+class InnerSteps(Carried):
     """Gives an optimizer other parameter groups during each update. At all other times it has the user's groups."""
+
+    key = "weight_size"
 
     def __init__(self) -> None:
         self.replicas = 1.0
         """The number of replicas that are averaged. It may change between two steps."""
         self.tables: set[str] = set()
         """The tables with scaled steps."""
-        self._scales_layers = False
-        """Whether all other weights have them."""
+        self.weight_size: float | None = None
+        """The result of :meth:`measure` at the start of the run, when the replicas were equal."""
+        self._layers: list[Tensor] = []
+        """All other weights, if they have them."""
         self._is_table: dict[int, bool] = {}
         """For the identity of each of these weights."""
         self._own_groups: dict[Optimizer, list[Group]] = {}
@@ -67,11 +81,11 @@ class InnerSteps:
 
     @staticmethod
     def suit(plan: Plan) -> bool:
-        """Return whether a plan wants them: ``slow_link`` with its default for tables, or gossip without a correction."""
+        """Return whether a plan wants them: ``slow_link``, or gossip without a correction."""
         syncs = plan.between_replicas().syncs
         if not (plan.scale_tables and syncs) or plan.corrections:
             return False
-        return is_gossip(plan) or all(map(_has_default_gain, syncs))
+        return is_gossip(plan) or all(isinstance(sync.outer, BoundedNesterov) for sync in syncs)
 
     def follow(
         self, tables: Mapping[str, Tensor], layers: Mapping[str, Tensor], optimizers: Sequence[Optimizer]
@@ -95,7 +109,7 @@ class InnerSteps:
         if not known or len(known) < len(stepping) or len(whole) < len(optimizers):
             layers = {}
         self._is_table = {id(p): name in tables for name, p in {**tables, **layers}.items()}
-        self._scales_layers = bool(layers)
+        self._layers = list(layers.values())
         # Senders share this set, so it is changed in place.
         self.tables.clear()
         self.tables.update(tables)
@@ -109,32 +123,55 @@ class InnerSteps:
         return math.sqrt(min(self.replicas, MOST_REPLICAS))
 
     def layer_factor(self) -> float:
-        """Return the factor on the learning rate of the other weights."""
-        if not self._scales_layers or self.replicas <= 2:
+        """Return the factor on the learning rate of the other weights, where :data:`LONGEST_STEP` allows it."""
+        if not self._layers or self.replicas <= 2:
             return 1.0
         return math.sqrt(min(self.replicas, MOST_REPLICAS) / 2)
+
+    @torch.no_grad()
+    def measure(self) -> float:
+        """Return the median of the matrices' root mean squares, without those that begin at zero; 0 if there are none."""
+        matrices = [local(weight) for weight in self._layers if weight.dim() > 1]
+        sizes = [
+            float(torch.linalg.vector_norm(matrix, dtype=wide(matrix.dtype))) / math.sqrt(matrix.numel())
+            for matrix in matrices
+            if matrix.numel()
+        ]
+        return median_low([size for size in sizes if 0 < size < math.inf] or [0.0])
+
+    def _limited_factor(self, lr: Tensor | float) -> float:
+        """Return the factor for the layers of a group with this learning rate."""
+        factor = self.layer_factor()
+        if factor == 1:
+            return factor
+        if self.weight_size is None:
+            self.weight_size = self.measure()
+        longest = LONGEST_STEP * self.weight_size
+        if not longest or float(lr) * factor <= longest:
+            return factor
+        return max(1.0, longest / float(lr))
 
     @property
     def _scaled_weights(self) -> dict[str, float]:
         """The kinds of weights that have longer steps at present, in words, with their factors."""
         factors = {}
         if self.layer_factor() > 1:
-            factors["layers"] = self.layer_factor()
+            factors["layers take up to"] = self.layer_factor()
         if self.tables and self.table_factor > 1:
-            factors["embedding tables"] = self.table_factor
+            factors["embedding tables take"] = self.table_factor
         return factors
 
     @property
     def notice(self) -> str:
         """The line for the user; empty if no step is scaled."""
-        factors = " and ".join(f"{kind} take {factor:.2g} times" for kind, factor in self._scaled_weights.items())
+        factors = " and ".join(f"{kind} {factor:.2g} times" for kind, factor in self._scaled_weights.items())
         if not factors:
             return ""
         return f"{factors} your learning rate, since averaging shortens their steps (scale_tables=False turns this off)"
 
     def _add_hooks(self, optimizer: Optimizer) -> None:
-        self._hooks.enter_context(before_update(optimizer, self._split))
-        self._hooks.enter_context(optimizer.register_step_post_hook(self._restore))
+        self._hooks.enter_context(before_update(optimizer, self._split, after_all_hooks=True))
+        self._hooks.enter_context(after_update(optimizer, self._restore))
         # An update that raises skips the hook above, and a checkpoint may follow.
         self._hooks.enter_context(optimizer.register_state_dict_pre_hook(self._restore))
         self._hooks.callback(self._restore, optimizer)
@@ -152,7 +189,7 @@ class InnerSteps:
             if unscaled:
                 groups.append(group | {"params": unscaled})
             if layers:
-                groups.append(_longer(optimizer, group, self.layer_factor()) | {"params": layers})
+                groups.append(_longer(optimizer, group, self._limited_factor(group["lr"])) | {"params": layers})
             if tables:
                 groups.append(_for_tables(optimizer, group, self.table_factor) | {"params": tables})
         self._own_groups[optimizer] = optimizer.param_groups
@@ -162,6 +199,15 @@ class InnerSteps:
         if optimizer in self._own_groups:
             optimizer.param_groups = self._own_groups.pop(optimizer)
 
+    @override
+    def state_dict(self) -> float | None:
+        return self.weight_size
+
+    @override
+    def load_state_dict(self, state: float) -> None:
+        self.weight_size = state
+
+    @override
     def close(self) -> None:
         """Remove the hooks."""
         self._hooks.close()
@@ -179,10 +225,6 @@ def is_gossip(plan: Plan) -> bool:
         return False
     is_mean = sync.signal == "value" and sync.outer is None and isinstance(sync.combine, Mixing | Repeated)
     return is_mean and sync.what == Sync().what
-
-
-def _has_default_gain(sync: Sync) -> bool:
-    return isinstance(sync.outer, BoundedNesterov) and sync.outer.table_gain == BoundedNesterov.table_gain
 
 
 def _is_known(optimizer: Optimizer) -> bool:

@@ -65,7 +65,8 @@ class ReplicaStep(Carried):
         self._is_in_outermost = False
         self._hooks = ExitStack()
         dense = [(lane, [f for f in lane.fields if sender.role(f.name) != "table"]) for lane in flat.lanes]
-        self._lanes = [(lane, fields) for lane, fields in dense if any(field.numel for field in fields)]
+        self.lanes = [(lane, fields) for lane, fields in dense if any(field.numel for field in fields)]
+        """The lanes that take outer steps, each with its fields that do."""
         self._allocate(storage)
 
     def _allocate(self, storage: Storage) -> None:
@@ -74,10 +75,10 @@ class ReplicaStep(Carried):
         self.parts = []
         """For each lane, the parts of its progress that are copied and shaped together."""
         rank, size = (0, 1) if self._site is None else (self._site.rank, self._site.size)
-        for lane, fields in self._lanes:
+        for lane, fields in self.lanes:
             # A rank for which no tensor is left repeats the work of another.
             dealt = {field.name for field in _by_size(fields)[rank % len(fields) :: size]}
-            own = _packed([field for field in fields if field.name in dealt])
+            own = packed([field for field in fields if field.name in dealt])
             # It changes twice in each step, so only the momentum is offloaded.
             progress = lane.live.new_zeros(sum(field.numel for field in own), dtype=lane.message_dtype)
             self.steps.append(OuterStep(RULE, Lane(progress, own), progress, storage))
@@ -154,7 +155,7 @@ class ReplicaStep(Carried):
     def take(self) -> Comm[None]:
         """Replace the progress in the weights by an outer step."""
         self._end_updates()
-        for step, parts, (lane, fields) in zip(self.steps, self.parts, self._lanes, strict=True):
+        for step, parts, (lane, fields) in zip(self.steps, self.parts, self.lanes, strict=True):
             if not lane.live.is_meta:
                 self._step(step, parts)
             if self._site is None:
@@ -206,10 +207,9 @@ class ReplicaStep(Carried):
     @override
     def load_state_dict(self, state: list[dict[str, Any]]) -> None:
         """Continue from saved state."""
-        for step, (_, fields), saved in zip(self.steps, self._lanes, state, strict=True):
-            own = saved if len(saved["progress"]) == step.lane.numel else _own_part(saved, fields, step.lane)
-            step.anchor.copy_(own["progress"])
-            step.load_state_dict(own["optimizer"])
+        for step, saved in zip(self.steps, state, strict=True):
+            step.anchor.copy_(saved["progress"])
+            step.load_state_dict(saved["optimizer"])
 
 
 def _by_size(fields: Sequence[Field]) -> list[Field]:
@@ -229,18 +229,7 @@ def _gather_dealt(site: World, vectors: list[Tensor]) -> Comm[None]:
             copy_each(share, torch.split(vector, [len(each) for each in share]))
 
 
-def _packed(fields: Sequence[Field]) -> list[Field]:
+def packed(fields: Sequence[Field]) -> list[Field]:
+    """Return fields with the offsets that they have without gaps."""
     offsets = accumulate((field.numel for field in fields), initial=0)
     return [Field(field.name, offset, field.shape) for field, offset in zip(fields, offsets, strict=False)]
-
-
-def _own_part(saved: dict[str, Any], fields: Sequence[Field], own: Lane) -> dict[str, Any]:
-    """Return this rank's part of a state of 0.7.0, in which each rank has all tensors."""
-    names = {field.name for field in own.fields}
-    indices = [k for k, field in enumerate(fields) if field.name in names]
-    stored = _packed(fields)
-    # Torch matches the state with the tensors by their order in this list.
-    groups = [group | {"params": indices} for group in saved["optimizer"]["param_groups"]]
-    state = {k: value for k, value in saved["optimizer"]["state"].items() if k in indices}
-    progress = torch.cat([stored[k].of(saved["progress"]).view(-1) for k in indices])
-    return {"progress": progress, "optimizer": {"state": state, "param_groups": groups}}

@@ -16,7 +16,6 @@ from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.compress._held import Held
 from lightning_dopt.compress.memory import ErrorFeedback
 from lightning_dopt.engine.channel import Channel, RoundWire
-from lightning_dopt.engine.channel_state import Tensors
 from lightning_dopt.engine.two_levels import share_of
 from lightning_dopt.flat.slots import Lane
 from lightning_dopt.plan import Sync
@@ -78,12 +77,3 @@ class SharedFactorsChannel(Channel):
         )
         yield from self.transfers.sum_rounds(rounds, rounded=True)
         return message
-
-    @override
-    def load(self, tensors: Tensors) -> None:
-        """Also take the whole residual that each device kept in 0.8.0."""
-        super().load({name: tensor for name, tensor in tensors.items() if name != "memory.residual"})
-        saved = tensors["memory.residual"]
-        if len(saved) == self.lane.numel:
-            saved = saved[self._own]
-        self.state.memory["residual"][: len(saved)].copy_(saved)

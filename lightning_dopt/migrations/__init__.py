@@ -4,6 +4,7 @@
 |---|---|
 | ``states`` | the states in checkpoints, from each format to the next |
 | ``engines`` | those parts of them that depend on the present plan |
+| ``plans`` | the identities of plans, in those states and in hosted runs |
 | ``recipes`` | the checkpoints, hosted runs and exports of the recipes |
 | ``low_rank`` | the conversions and the weights of low-rank models |
 | ``configurations`` | the YAML that ``dopt fit`` has saved |

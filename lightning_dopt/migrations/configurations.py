@@ -7,6 +7,7 @@ import warnings
 from typing import Any
 
 from lightning_dopt.migrations.paths import present_path
+from lightning_dopt.migrations.plans import REMOVED_GAINS
 
 _PACKAGES = ("lightning_dopt.", "recipes.")
 _HEADER = re.compile(r"^# lightning_dopt format (\d+)", re.MULTILINE)
@@ -50,6 +51,10 @@ def _migrate_component(component: dict[str, Any], version: int | None) -> None:
     for option, owners in _REMOVED.items():
         if name in owners:
             options.pop(option, None)
+    if name == "BoundedNesterov":
+        for option, default in REMOVED_GAINS.items():
+            if options.pop(option, default) != default:
+                warnings.warn(f"the configuration sets {option}, which is gone; it runs without it", stacklevel=2)
     if name in ("SlowLinkStrategy", "slow_link") and version is not None and version <= 4:
         _drop_defaults_of_slow_link(options, version)
     if version is not None and version <= 8 and options.get("sync_dist") == "logged":  # it was the default

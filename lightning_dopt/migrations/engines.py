@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Sequence
 from typing import Any
+
+import torch
 
 from lightning_dopt._utils.identity import change, difference, identity
 from lightning_dopt._utils.names import plain_name
@@ -11,9 +14,11 @@ from lightning_dopt.checkpoints.format import State, stamp
 from lightning_dopt.corrections import MatrixStep
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.lane_runner import LaneRunner
+from lightning_dopt.engine.replica_step import packed
 from lightning_dopt.engine.resolved import resolved
 from lightning_dopt.engine.sync_runner import SyncRunner
 from lightning_dopt.engine.two_levels import TwoLevelChannel
+from lightning_dopt.flat.slots import Field, Lane
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.bilevel.runtime.plan import BilevelPlan
 
@@ -80,7 +85,7 @@ def for_engine(state: State, engine: Engine) -> State:
     # Rounds of 8 steps followed the link while 8 was the default.
     fitted_fixed_rounds = "fitter" in state and not plan.fit_link
     if difference(stored, plan, "") is None and not fitted_fixed_rounds:
-        return _with_present_lanes(_with_plain_names(state, engine), engine)
+        return _with_own_progress(_with_present_lanes(_with_plain_names(state, engine), engine), engine)
     fitted = for_plan(state, plan)
     if fitted is state:
         return state
@@ -119,7 +124,7 @@ def _with_present_lanes(state: State, engine: Engine) -> State:
             elif not has_transports:
                 tensors = _without_unused_relays(tensors, lane)
             has_dropped |= len(tensors) < len(saved_lane["channel"])
-            lanes[j] = saved_lane | {"channel": tensors}
+            lanes[j] = saved_lane | {"channel": _with_own_residual(tensors, lane, engine)}
         stale = saved["stale"]
         if stale is None:
             stale = runner.depends_on_anchor and runner.sync.when.begins > state["step"]
@@ -130,6 +135,37 @@ def _with_present_lanes(state: State, engine: Engine) -> State:
             "the checkpoint is of an earlier release that sent other messages; their error feedback begins again",
         )
     return state | {"runners": runners + state["runners"][len(runners) :], "resolved": transports}
+
+
+def _with_own_residual(tensors: State, lane: LaneRunner, engine: Engine) -> State:
+    """Each device of a machine kept the whole residual of low ranks in 0.8.0, and keeps a share now."""
+    saved, present = (each.get("memory.residual") for each in (tensors, lane.channel.tensors()))
+    if saved is None or present is None or not len(present) < len(saved) == lane.lane.numel:
+        return tensors
+    own = saved[engine.world.rank % engine.plan.within * len(present) :][: len(present)]
+    return tensors | {"memory.residual": torch.cat([own, own.new_zeros(len(present) - len(own))])}
+
+
+def _with_own_progress(state: State, engine: Engine) -> State:
+    """Each device of a machine took the outer step of all tensors in 0.7.0, and takes that of some now."""
+    steps = engine.replica_step
+    if steps is None or not state.get(steps.key):
+        return state
+    lanes = zip(state[steps.key], steps.lanes, steps.steps, strict=True)
+    return state | {steps.key: [_own_part(saved, fields, step.lane) for saved, (_, fields), step in lanes]}
+
+
+def _own_part(saved: State, fields: Sequence[Field], own: Lane) -> State:
+    if len(saved["progress"]) == own.numel:
+        return saved
+    names = {field.name for field in own.fields}
+    indices = [k for k, field in enumerate(fields) if field.name in names]
+    stored = packed(fields)
+    # Torch matches the state with the tensors by their order in this list.
+    groups = [group | {"params": indices} for group in saved["optimizer"]["param_groups"]]
+    state = {k: value for k, value in saved["optimizer"]["state"].items() if k in indices}
+    progress = torch.cat([stored[k].of(saved["progress"]).view(-1) for k in indices])
+    return {"progress": progress, "optimizer": {"state": state, "param_groups": groups}}
 
 
 def _is_newly_divided(state: State, runner: SyncRunner, lane: LaneRunner, plan: Plan) -> bool:

@@ -9,6 +9,7 @@
 | 6 | 0.6.0 | the suffix ``.replica``, and messages that the ranks of a machine divide |
 | 7, 8 | 0.7.0, 0.8.0 | entries for the rules of the release in which a run began |
 | 9 | | one rule for all runs, so those entries are not read |
+| 10 | | plans without three gains of ``BoundedNesterov``, and the size of the first weights |
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Any
 
 from lightning_dopt._utils.identity import difference, identity, parsed
 from lightning_dopt.checkpoints.format import FORMAT, State
-from lightning_dopt.migrations import engines, low_rank, recipes
+from lightning_dopt.migrations import engines, low_rank, plans, recipes
 
 
 def migrate(kind: str, state: Mapping[str, Any], into: Any) -> State:
@@ -29,8 +30,10 @@ def migrate(kind: str, state: Mapping[str, Any], into: Any) -> State:
     version = state["format"] if "format" in state else _unstamped(kind, state)
     for steps in _STEPS[version:]:
         state = steps[kind](state) if kind in steps else state
+    if "identity" in state:
+        state["identity"] = plans.without_removed_options(state["identity"])
     state["format"] = FORMAT
-    return state if into is None else _FITS[kind](state, into)
+    return state if into is None or version >= 9 else _FITS[kind](state, into)
 
 
 def _unstamped(kind: str, state: State) -> int:
@@ -141,6 +144,17 @@ def _rank_file_8(state: State) -> State:
     return state | {"contents": contents}
 
 
+# ---------------------------------------------------------------------- from 9 to 10
+
+
+def _engine_9(state: State) -> State:
+    """Reports of times had no bits and no round trip. One of an earlier release may have waited in any later state."""
+    for key, whole in (("fitter", [0.0, 0.0, 0.0, 0.0, 1.0, 0.0]), ("codec_fitter", [0.0] * 4)):
+        if report := state.get(key, {}).get("report"):
+            state = state | {key: state[key] | {"report": report + whole[len(report) :]}}
+    return state
+
+
 _STEPS: list[dict[str, Callable[[State], State]]] = [
     {"engine": _engine_0, "plan": _plan_0, "pace": _pace_0, "hub": lambda state: state | {"defaults": 0}},
     {
@@ -169,6 +183,7 @@ _STEPS: list[dict[str, Callable[[State], State]]] = [
         "low-rank conversion": low_rank.conversion_8,
         "low-rank factors": low_rank.factors_8,
     },
+    {"engine": _engine_9},
 ]
 """Entry ``k`` leads from format ``k`` to ``k + 1``, for each kind of state that has changed."""
 _FITS: dict[str, Callable[[State, Any], State]] = {
@@ -178,4 +193,4 @@ _FITS: dict[str, Callable[[State, Any], State]] = {
     "low-rank conversion": low_rank.for_model,
     "low-rank weights": low_rank.for_call,
 }
-"""The last step, which needs what the state is loaded into."""
+"""The last step, which needs what the state is loaded into. Format 9 has today's lanes and models."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal
 
 from torch import Tensor
-from torch.optim import Optimizer
+from torch.optim import SGD, Optimizer
 
 Inner = Literal["sgd", "adam", "muon"]
 """Kinds of inner optimizers: steps that follow the size of gradients, that are normalized, or that are orthogonalized."""
@@ -50,6 +50,24 @@ def _kinds(optimizer: Optimizer) -> Iterator[Inner]:
                 yield "adam"
             else:
                 yield "sgd"
+
+
+def has_high_momentum(optimizer: Optimizer) -> bool:
+    """Return whether a group has a momentum, or a first beta, with which an outer momentum would resonate.
+
+    That is one above 0.9 in torch's SGD, and above 0.95 elsewhere: at 0.95, normalized steps still gain from an outer momentum.
+    """
+    if held := wrapped(optimizer):
+        return any(map(has_high_momentum, held))
+    highest = 0.9 if isinstance(optimizer, SGD) else 0.95
+    for group in optimizer.param_groups:
+        # A scheduler that cycles the momentum has its base while the learning rate is high.
+        momentum = group.get("base_momentum", group.get("betas", group.get("momentum")))
+        if isinstance(momentum, list | tuple):
+            momentum = momentum[0]
+        if isinstance(momentum, float | Tensor) and momentum > highest:
+            return True
+    return False
 
 
 def wrapped(optimizer: Optimizer) -> list[Optimizer]:

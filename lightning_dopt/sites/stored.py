@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, nullcontext
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from lightning_dopt._utils.identity import difference
 from lightning_dopt.plan import Plan
 from lightning_dopt_command.store.log import FORMAT, MODEL, Record
 
@@ -32,6 +33,8 @@ def _first_format(manifest: Mapping[str, Any]) -> int:
 
 async def manifest_to_continue(entry: RunEntry, manifest: Data, plan: Plan) -> Data:
     """Return the manifest with which a site continues a run. From now on, earlier releases refuse that run."""
+    if difference(manifest["plan"], plan, "") is not None:
+        manifest = _with_present_options(manifest)
     if manifest["format"] == FORMAT:
         return manifest
     present: Data = await _migrations().upgrade(entry, manifest, plan)
@@ -42,7 +45,12 @@ def plan_to_replay(manifest: Mapping[str, Any]) -> Plan | None:
     """Return the plan of a run for an export; ``None`` if it cannot be created here."""
     if manifest["format"] < FORMAT:
         _migrations()  # defines the components that the package no longer has
-    return stored_plan(manifest["plan"])
+    return stored_plan(manifest["plan"]) or stored_plan(_with_present_options(manifest)["plan"])
+
+
+def _with_present_options(manifest: Mapping[str, Any]) -> Data:
+    plan = import_module("lightning_dopt.migrations.plans").without_removed_options(manifest["plan"])
+    return {**manifest, "plan": plan}
 
 
 async def description(entry: RunEntry) -> Data | None:

@@ -162,9 +162,10 @@ def test_whole_residuals_of_low_ranks_are_divided_when_they_are_loaded():
     with whole_gradients():
         whole = simulation(plan, 10).run(3)
     stored = whole.engines[0].channels("gradients")[0].tensors()
-    divided = [engine.channels("gradients")[0] for engine in simulation(plan, 10).engines[:5]]
-    for channel in divided:
-        channel.load(stored)
+    resumed = simulation(plan, 10)
+    for engine in resumed.engines[:5]:
+        engine.load_state_dict(whole.engines[0].state_dict() | {"format": 8, "resolved": None})
+    divided = [engine.channels("gradients")[0] for engine in resumed.engines[:5]]
     kept = torch.cat([channel.tensors()["memory.residual"] for channel in divided])
     assert kept[: MODEL // 4].equal(stored["memory.residual"])
     assert not kept[MODEL // 4 :].any()

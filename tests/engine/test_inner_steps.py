@@ -3,6 +3,7 @@
 import copy
 import io
 import logging
+import os
 import warnings
 from functools import partial
 
@@ -17,7 +18,8 @@ import lightning_dopt as dopt
 from lightning_dopt import plans
 from lightning_dopt.comm import lockstep
 from lightning_dopt.comm.simulated import SimulatedWorld
-from lightning_dopt.outer import BoundedNesterov, roles_of
+from lightning_dopt.engine.inner_steps import InnerSteps
+from lightning_dopt.outer import BoundedNesterov, bounded, roles_of
 from lightning_dopt.outer.shaping import Message, Sender
 from lightning_dopt.strategies.base.method_notices import notice
 from tests.support.hosted_scripts import hosted
@@ -33,6 +35,12 @@ def network(sparse=False):
     if sparse:
         return nn.Sequential(nn.Embedding(32, 4, sparse=True))
     return nn.Sequential(nn.Embedding(32, 4), nn.Linear(4, 4))
+
+
+def layers_of_size(size):
+    layers = network()[1:]
+    layers[0].weight.data.sign_().mul_(size)
+    return layers
 
 
 def by_hand(model, make, options):
@@ -97,7 +105,7 @@ def test_one_of_four_replicas_equals_options_by_hand(make, options):
     ],
 )
 def test_layers_equal_options_by_hand_and_the_momentum_gets_the_rest(method, make, n, options, for_momentum):
-    ours, theirs = (network()[1:] for _ in range(2))
+    ours, theirs = (layers_of_size(1.0) for _ in range(2))
     optimizers = make(ours.parameters(), lr=0.01), make(theirs.parameters(), **{"lr": 0.01} | options)
     engine = engine_of(method(), ours, optimizers[0], n)
     for batch in torch.randn(3, 8, 4):
@@ -108,7 +116,78 @@ def test_layers_equal_options_by_hand_and_the_momentum_gets_the_rest(method, mak
     assert torch.equal(flat(ours), flat(theirs))
     assert optimizers[0].param_groups[0]["lr"] == 0.01
     assert engine.traits.sender(engine.plan.syncs[-1]).for_momentum(n) == for_momentum
-    assert ("layers take 2 times" in notice(engine)) == bool(options)
+    assert ("layers take up to 2 times" in notice(engine)) == bool(options)
+
+
+def step_lengths(layers, optimizer, **options):
+    """Under a constant gradient, a step of Adam is as long as its learning rate."""
+    before = flat(layers)
+    for weight in layers.parameters():
+        weight.grad = torch.ones_like(weight)
+    optimizer.step(**options)
+    return (before - flat(layers)).tolist()
+
+
+@pytest.mark.parametrize("kind", [float, torch.tensor])
+@pytest.mark.parametrize(("lr", "length"), [(0.0, 0.0), (0.001, 0.002), (0.002, 0.003), (0.01, 0.01)])
+def test_steps_grow_only_to_a_share_of_the_weights_and_never_shrink(lr, length, kind):
+    layers = layers_of_size(0.1)
+    optimizer = optim.Adam([{"params": [weight]} for weight in layers.parameters()], kind(lr))
+    engine_of(plans.slow_link(), layers, optimizer, 8)
+    assert step_lengths(layers, optimizer) == pytest.approx([length] * 20, abs=1e-6)
+
+
+@pytest.mark.parametrize("method", [plans.slow_link, plans.fast_gossip])
+def test_the_limit_is_that_of_the_first_weights_also_after_a_resume(method):
+    first, grown = layers_of_size(0.1), layers_of_size(1.0)
+    optimizers = [optim.Adam(layers.parameters(), 0.002) for layers in (first, grown)]
+    engine = engine_of(method(), first, optimizers[0], 8)
+    step_lengths(first, optimizers[0])
+    first.load_state_dict(grown.state_dict())
+    engine_of(method(), grown, optimizers[1], 8).load_state_dict(engine.state_dict())
+    for layers, optimizer in zip((first, grown), optimizers, strict=True):
+        assert step_lengths(layers, optimizer) == pytest.approx([0.003] * 20, abs=1e-6)
+
+
+@pytest.mark.parametrize("options", [{}, {"closure": lambda: None}])
+def test_hooks_from_before_and_after_the_start_see_and_change_the_own_groups(options):
+    layers = layers_of_size(1.0)
+    optimizer = optim.Adam(layers.parameters(), 0.016)
+    seen = []
+
+    def halve(optimizer, *_):
+        seen.append(optimizer.param_groups[0]["lr"])
+        optimizer.param_groups[0]["lr"] /= 2
+
+    for has_started in (False, True):
+        if has_started:
+            engine_of(plans.slow_link(), layers, optimizer, 8)
+        optimizer.register_step_pre_hook(halve)
+        optimizer.register_step_post_hook(halve)
+    assert step_lengths(layers, optimizer, **options) == pytest.approx([0.008] * 20, abs=1e-6)
+    assert [*seen, optimizer.param_groups[0]["lr"]] == [0.016, 0.008, 0.004, 0.002, 0.001]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plan", [plans.slow_link(8), plans.fast_gossip()], ids=["slow_link", "fast_gossip"])
+def test_a_network_of_sines_learns_near_the_edge_of_its_learning_rate(plan):
+    torch.manual_seed(0)
+    points = torch.rand(1024, 2) * 2 - 1
+    values = torch.sin(7 * points[:, :1]) * torch.cos(5 * points[:, 1:]) / 2
+    start = {f"hidden{k}": (torch.rand(48, 48) * 2 - 1) * (6 / 48) ** 0.5 / 30 for k in range(3)}
+    start |= {"first": torch.rand(2, 48) - 0.5, "last": (torch.rand(48, 1) * 2 - 1) * (6 / 48) ** 0.5 / 30}
+
+    def loss(weights, rows):
+        hidden = points[rows]
+        for name in ("first", "hidden0", "hidden1", "hidden2"):
+            hidden = torch.sin(30 * hidden @ weights[name])
+        return (hidden @ weights["last"] - values[rows]).square().mean()
+
+    def backward(rank, replica, step):
+        loss(replica, torch.randint(1024, (128,))).backward()
+
+    run = dopt.Simulation(plan, 8, lambda _: start, backward, partial(optim.Adam, lr=0.002)).run(48).finish()
+    assert loss({name: run.stacked(name).mean(0) for name in start}, slice(None)) < values.var() / 2
 
 
 def test_one_unknown_optimizer_leaves_all_layers_to_the_momentum():
@@ -163,7 +242,6 @@ def test_eight_replicas_move_as_far_as_two_from_the_first_rounds_on(plan, steps)
         (plans.slow_link(), 1, None),
         (plans.slow_link(scale_tables=False), 2, None),
         (plans.gossip(scale_tables=False), 2, None),
-        (plans.slow_link(outer=BoundedNesterov(table_gain=2.0)), 2, None),
         *((make(), 2, None) for make in (plans.local_sgd, plans.diloco, plans.pooled, plans.gradient_tracking)),
         (plans.compressed_ddp(), 2, None),
     ],
@@ -243,47 +321,50 @@ class Words(LightningModule):
         super().__init__()
         self.net = network()
         self.options = options
-        self.table_rates = []
 
     def training_step(self, batch):
         return self.net(batch).square().mean()
 
     def configure_optimizers(self):
         optimizer = by_hand(self, adamw, self.options) if self.options else adamw(self.parameters())
-        # This hook precedes the one that restores the groups.
-        optimizer.register_step_post_hook(self.note_rate)
         return [optimizer], [optim.lr_scheduler.ExponentialLR(optimizer, 0.9)]
-
-    def note_rate(self, optimizer, *_):
-        self.table_rates.append(optimizer.param_groups[-1]["lr"] / optimizer.param_groups[0]["lr"])
 
     def train_dataloader(self):
         return DataLoader(torch.arange(32), 4)
 
 
+def noted_factors(monkeypatch):
+    """Return a list that gets the factors of the layers and of the table in each update, which no hook can see."""
+    factors = []
+    split = InnerSteps._split
+
+    def noting(steps, optimizer):
+        lr = optimizer.param_groups[0]["lr"]
+        split(steps, optimizer)
+        factors.append([optimizer.param_groups[k]["lr"] / lr for k in (0, -1)])
+
+    monkeypatch.setattr(InnerSteps, "_split", noting)
+    return factors
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("make", "plain"),
-    [
-        (dopt.GossipStrategy, {"scale_tables": False}),
-        (
-            partial(dopt.SlowLinkStrategy, link=dopt.Link(), link_step_seconds=0.1),
-            {"outer": BoundedNesterov(table_gain=1.0)},
-        ),
-    ],
+    "make", [dopt.GossipStrategy, partial(dopt.SlowLinkStrategy, link=dopt.Link(), link_step_seconds=0.1)]
 )
-def test_a_fit_equals_options_by_hand_resumes_and_says_so_once(tmp_path, make, plain):
+def test_a_fit_equals_options_by_hand_resumes_and_says_so_once(tmp_path, monkeypatch, make):
     def fit(module, strategy, resume=None, **options):
         trainer(strategy, max_steps=40, **options).fit(module, ckpt_path=resume)
         return flat(module)
 
     def job(rank):
+        monkeypatch.setattr(bounded, "TABLE_GAIN", 1.0)
         logging.getLogger("lightning.pytorch").addHandler(logging.StreamHandler(said := io.StringIO()))
         logging.getLogger("lightning.pytorch").setLevel(logging.INFO)
         saves = ModelCheckpoint(tmp_path, "{step}", every_n_epochs=5, save_top_k=-1)
         whole = fit(Words(), make(), callbacks=[saves])
         lines = said.getvalue()
-        return whole, lines, fit(Words(), make(), tmp_path / "step=20.ckpt"), fit(Words(FOR_TWO), make(**plain))
+        resumed = fit(Words(), make(), tmp_path / "step=20.ckpt")
+        return whole, lines, resumed, fit(Words(FOR_TWO), make(scale_tables=False))
 
     (whole, lines, resumed, expected), _ = on_ranks(job)
     torch.testing.assert_close(whole, expected)
@@ -293,14 +374,14 @@ def test_a_fit_equals_options_by_hand_resumes_and_says_so_once(tmp_path, make, p
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("machines", "is_wanted", "factor"), [(2, True, ROOT), (1, True, 1), (2, False, 1)])
-def test_hosted_machines_follow_their_number(tmp_path, machines, is_wanted, factor):
+def test_hosted_machines_follow_their_number(tmp_path, monkeypatch, machines, is_wanted, factor):
     def script(machine):
-        module = Words()
-        machine.trainer(strategy=dopt.SlowLinkStrategy(scale_tables=is_wanted), max_steps=20).fit(module)
-        return module.table_rates[10:]
+        factors = noted_factors(monkeypatch)
+        machine.trainer(strategy=dopt.SlowLinkStrategy(scale_tables=is_wanted), max_steps=20).fit(Words())
+        return [table for _, table in factors[10:]]
 
     for outcome in hosted(script, tmp_path, machines):
-        assert outcome.result == pytest.approx([factor] * 10)
+        assert outcome.result == pytest.approx([factor] * 10 * is_wanted)
         assert outcome.said.count("scale_tables=False") == (factor > 1)
 
 
@@ -310,15 +391,26 @@ def test_three_hosted_machines_lengthen_their_layers_and_keep_the_momentum_of_tw
         counts = []
         begin_step = BoundedNesterov.begin_step
         monkeypatch.setattr(BoundedNesterov, "begin_step", lambda *given: counts.append(given[2]) or begin_step(*given))
+        factors = noted_factors(monkeypatch)
         module = Words()
+        # Only the weights of the machine that founds the run count.
+        module.net[1].weight.data.sign_().mul_(1 + os.getpid() % 100 / 1000)
+        limits = []
+        limited = InnerSteps._limited_factor
+        monkeypatch.setattr(
+            InnerSteps, "_limited_factor", lambda steps, lr: limits.append(steps.weight_size) or limited(steps, lr)
+        )
         machine.trainer(strategy=dopt.SlowLinkStrategy(), max_steps=24).fit(module)
-        return module.table_rates[12:], counts[-4]
+        return factors[12:], counts[-4], limits
 
-    for outcome in hosted(script, tmp_path, 3):
-        table_rates, for_momentum = outcome.result
-        assert table_rates == pytest.approx([3**0.5 / 1.5**0.5] * 12)
+    outcomes = hosted(script, tmp_path, 3)
+    (size,) = {size for outcome in outcomes for size in outcome.result[2]}
+    assert 1 <= size < 1.1
+    for outcome in outcomes:
+        factors, for_momentum, _ = outcome.result
+        assert factors == [pytest.approx([1.5**0.5, 3**0.5])] * 12
         assert for_momentum == 2
-        assert "layers take 1.2 times" in outcome.said
+        assert "layers take up to 1.2 times" in outcome.said
 
 
 @pytest.mark.slow

@@ -79,11 +79,10 @@ def test_the_distance_adds_to_the_share_of_a_message_before_it_exceeds_it():
     torch.testing.assert_close(found, change * 7 / 3, rtol=1e-4, atol=1e-9)
 
 
-@pytest.mark.parametrize(("options", "gain"), [({}, 7 / 3), ({"head_gain": 1.5}, 1.5)])
-def test_only_a_given_limit_lowers_the_gain_of_heads(options, gain):
+def test_heads_have_the_gain_of_layers():
     sender = Sender("adam", roles={"w": "head"})
-    found = shaped({"w": torch.full((1, 4), 1e-3)}, sender, 16, **options)["w"]
-    assert float(found.mean()) == pytest.approx(1e-3 * gain)
+    found = shaped({"w": torch.full((1, 4), 1e-3)}, sender, 16)["w"]
+    assert float(found.mean()) == pytest.approx(1e-3 * 7 / 3)
 
 
 def test_each_matrix_of_a_stack_has_its_own_share(monkeypatch):
