@@ -42,18 +42,19 @@ class Tolerant(ArgumentParser):
         with _checked_files():
             return super().parse_object(*args, **kwargs)
 
-    def _check_value_key(self, action: Any, value: Any, *args: Any, **kwargs: Any) -> Any:
+    def _check_value_key(self, action: Any, value: Any, key: str, cfg: Any, append: bool = False) -> Any:
         """Check a value of a file, or a word that the parser of an outer option has handed on."""
         if isinstance(value, _Verbatim) and isinstance(action, ActionTypeHint):
             with parser_context(parent_parser=self):
-                return _check_word(action, str(value), cfg=args[1], mode=self.parser_mode)
+                return _check_word(action, str(value), append, cfg, self.parser_mode)
         value = str(value) if isinstance(value, _Verbatim) else value
         value = _meant(value, _hint(action), action.dest)
-        if isinstance(value, str) and str in _kinds(_hint(action)) and _takes_texts(action) and value != "null":
+        is_text = isinstance(value, str) and str in _kinds(_hint(action)) and _takes_texts(action) and value != "null"
+        if is_text and not append:
             return value
-        if not (args[2:] or kwargs.get("append")) and (entries := _long_list(action, value)):
+        if not append and (entries := _long_list(action, value)):
             return entries
-        return super()._check_value_key(action, value, *args, **kwargs)
+        return super()._check_value_key(action, value, key, cfg, append)
 
 
 class _Verbatim(str):
