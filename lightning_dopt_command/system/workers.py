@@ -6,6 +6,7 @@ stays in the group, so that a kill or Ctrl-Z still reaches it. It ends when its 
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 import signal
@@ -23,18 +24,28 @@ _END_SECONDS = 5.0
 """Time after which a worker that was asked to end is killed. It cannot follow while an extension holds Python's lock."""
 
 if sys.platform != "win32":
+    from multiprocessing import forkserver
+
+    _SERVER: Any = forkserver.ForkServer()
+    """Starts only workers. A fork server keeps the blocked signals of its own start, and hands them to all its children."""
 
     @contextmanager
     def signals_held() -> Iterator[None]:
         """Within the block, the job's signals wait. In a process that starts here, they wait until :func:`initialize`."""
+        _SERVER.set_forkserver_preload(forkserver._forkserver._preload_modules)  # type: ignore[attr-defined]
+        connect = forkserver.connect_to_new_process
         before = signal.pthread_sigmask(signal.SIG_BLOCK, _JOB_SIGNALS)
+        forkserver.connect_to_new_process = _SERVER.connect_to_new_process
         try:
             yield
         finally:
+            forkserver.connect_to_new_process = connect
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
     def initialize(requests: Any, then: Callable[[int], None] | None, worker: int) -> None:
         """A ``worker_init_fn`` that calls the user's afterwards. ``requests`` is the reading end of the pipe."""
+        # The rank's garbage may hold CUDA events, and destroying one aborts a forked process.
+        gc.freeze()
         for number in _JOB_SIGNALS:
             # Programs that a dataset starts would inherit SIG_IGN, and could not be terminated.
             signal.signal(number, lambda *_: None)

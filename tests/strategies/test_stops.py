@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import gc
+import multiprocessing
 import os
 import signal
 import subprocess
 import time
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -184,3 +187,32 @@ def test_workers_end_with_a_killed_rank(tmp_path: Path) -> None:
     while any(each.pid in workers and each.info["status"] != "zombie" for each in psutil.process_iter(["status"])):
         assert time.monotonic() < deadline
         time.sleep(0.05)
+
+
+def test_under_a_fork_server_workers_outlast_a_signal_and_the_users_own_processes_do_not(tmp_path: Path) -> None:
+    def start_both() -> None:
+        multiprocessing.set_start_method("forkserver", force=True)
+        multiprocessing.set_forkserver_preload([])
+        signal_job(signal.SIGTERM)
+        own = multiprocessing.Process(target=time.sleep, args=(LIMIT,))
+        own.start()
+        own.terminate()
+        own.join(LIMIT / 2)
+        assert own.exitcode == -signal.SIGTERM
+
+    assert in_a_fit(start_both, tmp_path) == 0
+
+
+def test_a_worker_destroys_no_garbage_of_its_rank(tmp_path: Path) -> None:
+    """The destructor of a CUDA event aborts a forked process."""
+
+    def drop_and_read() -> None:
+        gc.disable()
+        dropped = Callback()
+        dropped.cycle = dropped
+        weakref.finalize(dropped, (tmp_path / "destroyed").touch)
+        del dropped
+        assert len(list(with_worker(worker_init_fn=lambda _: gc.collect()))) == 16
+        assert not (tmp_path / "destroyed").exists()
+
+    assert in_a_fit(drop_and_read, tmp_path) == 0
