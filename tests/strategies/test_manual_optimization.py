@@ -192,11 +192,10 @@ class WithOwnNoise(modules.Minimal):
 
 
 @slow
-@pytest.mark.parametrize(("epochs", "finding"), [(3, "have changed for 17 batches"), (1, "training ends")])
-def test_weights_that_change_without_a_step_are_saved_and_refused(epochs, finding, tmp_path):
+def test_weights_that_change_without_a_step_are_saved_and_refused(tmp_path):
     def job(rank):
-        with pytest.raises(ValueError, match=finding):
-            fit(ThroughData, "gossip", max_epochs=epochs, default_root_dir=tmp_path)
+        with pytest.raises(ValueError, match="trained alone"):
+            fit(ThroughData, "gossip", max_epochs=3, default_root_dir=tmp_path)
 
     on_ranks(job, timeout=200)
     saved = [torch.load(file)["state_dict"] for file in tmp_path.rglob("interrupted-rank*.ckpt")]
@@ -214,7 +213,7 @@ def test_ranks_that_must_be_equal_and_are_not_are_reported_soon_and_at_the_end(m
 
 
 @slow
-def test_a_long_accumulation_with_one_write_is_not_reported():
+def test_a_long_accumulation_with_a_write_in_each_batch_is_not_refused():
     class Patient(modules.Minimal):
         def training_step(self, batch, index):
             self.manual_backward(self.loss(batch))
@@ -222,8 +221,7 @@ def test_a_long_accumulation_with_one_write_is_not_reported():
                 self.optimizers().step()
 
         def on_train_batch_start(self, batch, index):
-            if self.trainer.fit_loop.total_batch_idx == 14:
-                self.net[0].bias.data.zero_()
+            self.net[0].weight.data.mul_(0.99)  # as an embedding with max_norm does
 
     assert "trained alone" not in on_ranks(lambda rank: fit(Patient, "gossip").said, timeout=200)[0]
 

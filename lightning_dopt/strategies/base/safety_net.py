@@ -15,10 +15,6 @@ from lightning_dopt.engine.lines import Lines, values
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.sync.two_levels import keeps_replicas_equal
 
-IDLE_BATCHES = 12
-"""Batches without a step of the plan, beyond those of accumulation, after which the weights are looked at."""
-_LOOKS_EVERY = 64
-"""Batches after which that is repeated."""
 _FIRST_COMPARISON = 16
 _COMPARES_EVERY = 256
 """Ranks compare their weights after 16, 32, 64 and 128 steps, and then at this interval."""
@@ -27,7 +23,7 @@ _ROUNDING = 1e-5
 
 
 class SafetyNet:
-    """Refuses weights that change without a step of the plan, and warns of ranks that should be equal and are not.
+    """Refuses a fit that has changed weights without any step of the plan, and warns of ranks that should be equal and are not.
 
     Args:
         engine: Returns the present engine.
@@ -37,56 +33,20 @@ class SafetyNet:
     def __init__(self, engine: Callable[[], Engine], compares: bool) -> None:
         self._engine = engine
         self._compares = compares
-        self._step: int | None = None
-        self._idle = 0
-        """The batches since the plan has counted a step."""
-        self._first: tuple[int, Tensor] | None = None
-        """The step and a sample of the weights before the first batch."""
-        self._samples: list[Tensor] = []
-        self._sent = 0
-        """The bytes of gradients that this rank had sent when the plan last counted a step."""
+        self._first: tuple[int, Tensor, int] | None = None
+        """The step, a sample of the weights, and the bytes of gradients that this rank had sent, before the first batch."""
         self._are_apart = False
 
     # ------------------------------------------------------------------ steps that the plan has not seen
 
-    def before_batch(self, accumulated: int) -> None:
-        """Count a batch of a loop that accumulates so many batches for a step."""
+    def before_batch(self) -> None:
+        """Note the weights before the first batch."""
         engine = self._engine()
-        if engine.world.size == 1:
-            return
-        if self._first is None:
-            self._first = (engine.step, self._sample())
-        if engine.step != self._step:
-            self._step = engine.step
-            self._idle = 0
-            self._sent = _gradient_bytes(engine)
-            return
-        self._idle += 1
-        overdue = self._idle - IDLE_BATCHES - accumulated
-        if overdue >= 0 and overdue % _LOOKS_EVERY in (0, 2, 4):
-            self._look(is_first=overdue % _LOOKS_EVERY == 0)
-
-    def _look(self, is_first: bool) -> None:
-        """Training changes the weights again and again, while loading them does so once."""
-        if is_first:
-            self._samples = []
-        self._samples.append(self._sample())
-        if len(self._samples) == 3 and all(map(_differ, self._samples, self._samples[1:])):
-            self._refuse_slip(f"after step {self._step}, weights have changed for {self._idle} batches")
+        if self._first is None and engine.world.size > 1:
+            self._first = (engine.step, self._sample(), _gradient_bytes(engine))
 
     def _sample(self) -> Tensor:
         return values(Lines(list(self._engine().parameters.values())).take())
-
-    def _refuse_slip(self, finding: str) -> None:
-        """Refuse updates by hand, unless they follow gradients that all ranks have averaged, as under DDP."""
-        engine = self._engine()
-        has_averaged = _gradient_bytes(engine) > self._sent
-        if has_averaged and keeps_replicas_equal(engine.plan.between_replicas()):
-            return
-        raise RefusalError(
-            f"{finding} without a step that the strategy has seen, so the ranks have trained alone; change the weights by "
-            "step() of an optimizer from self.optimizers()"
-        )
 
     # ------------------------------------------------------------------ ranks that must be equal
 
@@ -136,9 +96,15 @@ class SafetyNet:
         later.flush()
         if self._first is None:
             return
-        first_step, sample = self._first
-        if self._engine().step == first_step and _differ(sample, self._sample()):
-            self._refuse_slip("training ends, and weights have changed")
+        engine = self._engine()
+        first_step, sample, sent = self._first
+        # Updates by hand are right if they follow gradients that all ranks have averaged, as under DDP.
+        has_averaged = _gradient_bytes(engine) > sent and keeps_replicas_equal(engine.plan.between_replicas())
+        if engine.step == first_step and not has_averaged and _differ(sample, self._sample()):
+            raise RefusalError(
+                "training ends, and weights have changed without a step that the strategy has seen, so the ranks have trained "
+                "alone; change the weights by step() of an optimizer from self.optimizers()"
+            )
 
 
 def _gradient_bytes(engine: Engine) -> int:
