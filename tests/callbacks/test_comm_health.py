@@ -159,7 +159,7 @@ def test_a_hang_is_printed_once(capsys: pytest.CaptureFixture[str], monkeypatch:
     monkeypatch.setattr("lightning_dopt.processes.hangs.time", clock)
     store = dist.HashStore()
     places: dict[int, Waiting | None] = {0: Waiting(3, "barrier"), 1: Waiting(3, "barrier"), 2: None}
-    hangs = [Hangs(Watch(store, rank, 3), partial(places.get, rank), 0.2) for rank in places]
+    hangs = [Hangs(Watch(store, rank, 3, patience=50.0), partial(places.get, rank), 0.2) for rank in places]
 
     def check(seconds: float) -> list[str]:
         for _ in range(round(seconds / 0.01)):

@@ -454,8 +454,9 @@ def test_notes_name_who_is_silent() -> None:
 
 def test_a_failure_before_the_first_step() -> None:
     store = dist.HashStore()
-    Watch(store, 0, 2).failed(FileNotFoundError("train.csv"), 0)
-    who = Watch(store, 1, 2).diagnose("barrier", 0)
+    Watch(store, 0, 2, patience=50.0).failed(FileNotFoundError("train.csv"), 0)
+    with virtual_time(watch):
+        who = Watch(store, 1, 2, patience=50.0).diagnose("barrier", 0)
     assert who == "rank 0, which failed before the first step with FileNotFoundError: train.csv"
 
 
@@ -548,8 +549,13 @@ def test_the_watch_ends_the_process(monkeypatch: pytest.MonkeyPatch, capfd: pyte
 
 def ends(store: Any, seconds: float, after_first_poll: Callable[[], None] = lambda: None) -> bool:
     """Whether the watch of rank 1 of 2, with 15 s of grace, ends its process during a fit of so many virtual seconds."""
-    made = Watch(store, 1, 2)
-    with virtual_time(watch) as clock, mock.patch.object(made, "_end") as end, mock.patch.object(made, "_stop") as stop:
+    made = Watch(store, 1, 2, patience=50.0)
+    with (
+        virtual_time(watch) as clock,
+        mock.patch.object(made, "_end") as end,
+        mock.patch.object(made, "_stop") as stop,
+        mock.patch.object(watch, "reminder"),  # its thread would move the clock too
+    ):
         stop.wait = lambda poll: clock.sleep(poll) or clock.now > seconds
         made.on_poll = lambda: after_first_poll() if clock.now == made.poll else None
         made.start()
@@ -572,7 +578,7 @@ def test_the_watch_leaves_others_alone() -> None:
 
 
 def test_a_failure_of_an_earlier_fit_ends_no_rank_that_starts_the_next_one_first() -> None:
-    late = Watch(store := with_failure_of(0), 0, 2, poll=1000.0)
+    late = Watch(store := with_failure_of(0), 0, 2, poll=1000.0, patience=50.0)
     assert not ends(store, 60, late.start)
     late.stop()
 

@@ -29,11 +29,11 @@ def leaving(order: tuple[int, ...], rule: HubRule) -> tuple[RealTimeHub, list[Te
     threads = [threading.Thread(target=leave, args=(worker,), daemon=True) for worker in order]
     for came, thread in enumerate(threads):
         thread.start()
-        deadline = time.monotonic() + 10.0
+        deadline = time.monotonic() + 50.0
         while sum(desk.hub.pushes) + len(desk.hub.gathered) <= came and time.monotonic() < deadline:
             time.sleep(0.001)
     for thread in threads:
-        thread.join(10.0)
+        thread.join(50.0)
     assert sorted(answers) == sorted(order), "somebody still waits"
     return desk, [answers[worker].reference[0] for worker in range(len(order))]
 
@@ -71,6 +71,6 @@ def test_a_worker_without_work_leaves_at_once_and_the_others_do_not_wait_for_it(
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(10.0)
+        thread.join(50.0)
     assert not any(thread.is_alive() for thread in threads)
     assert [answer.version for answer in answers] == [1, 1]

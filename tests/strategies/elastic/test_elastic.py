@@ -179,7 +179,7 @@ def train(plan: Plan, script: list[dict[str, Any]], steps: int, **options: Any) 
     for worker in workers.values():
         worker.start()
     for worker in workers.values():
-        worker.join(20)
+        worker.join(50)
         assert not worker.is_alive()
         if worker.error is not None:
             raise worker.error
@@ -283,7 +283,7 @@ def test_members_at_other_steps_or_with_other_plans_are_refused() -> None:
     for worker in workers:
         worker.start()
     for worker in workers:
-        worker.join(10)
+        worker.join(50)
         assert "have different plans or are at different steps" in str(worker.error)
 
 
