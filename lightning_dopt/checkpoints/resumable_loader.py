@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import operator
+import pickle
+import zlib
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any, SupportsIndex
 
 import torch
@@ -12,7 +16,9 @@ from torch.utils import data
 from typing_extensions import override
 
 from lightning_dopt.checkpoints.rng import RandomStream
-from lightning_dopt.lightning import rank_zero_warn
+from lightning_dopt.data.sampler import PartitionSampler
+from lightning_dopt.engine.equal import digests
+from lightning_dopt.lightning import _private, rank_zero_warn, sized_len
 
 Start = tuple[Any, torch.Tensor]
 """Which epoch it is (any hashable value) and the state of torch's CPU generator the epoch's first pass starts from."""
@@ -38,7 +44,7 @@ class SeededLoader:
         start: Called with this object at the start of a pass.
     """
 
-    __slots__ = ("_ended", "_epoch", "_given", "_loader", "_start", "_stream")
+    __slots__ = ("_ended", "_epoch", "_given", "_loader", "_start", "_stream", "beginning")
 
     def __init__(self, loader: Any, start: Callable[[SeededLoader], Start]) -> None:
         self._loader = self._given = loader
@@ -46,6 +52,8 @@ class SeededLoader:
         self._stream = RandomStream()
         self._epoch: Any = None
         self._ended = False
+        self.beginning: int | None = None
+        """The :func:`beginning_of` the epoch's first pass; only a `ResumableLoader` notes it."""
 
     def __iter__(self) -> Iterator[Any]:
         return LoaderPass(self)
@@ -145,6 +153,7 @@ class ResumableLoader(SeededLoader):
     def on_first_pass(self) -> None:
         """Save the generators for `state_dict`."""
         self._at_epoch_start = self._generator_states()
+        self.beginning = None
 
     def state_dict(self) -> dict[str, Any]:
         """The user's generators at the start of the epoch (empty before the first) and now: tensors only."""
@@ -178,6 +187,8 @@ class LoaderPass(Iterator[Any]):
             return self._loader.fetch(self._batches, self._draws)
         self._batches = self._loader.open()
         first = self._loader.fetch(self._batches)
+        if type(self._loader) is ResumableLoader and self._loader.beginning is None:
+            self._loader.beginning = beginning_of(self._loader, first)
         self._draws = may_draw(self._loader)
         return first
 
@@ -189,7 +200,43 @@ _SAMPLERS = (
     data.SubsetRandomSampler,
     data.WeightedRandomSampler,
 )
-"""Samplers that draw from the global generators for the first index only."""
+"""Samplers that draw from the global generators for the first index only, and keep no position."""
+
+
+def _sampler_of(loader: Any) -> Any:
+    """Return the sampler of a ``DataLoader`` within the batch samplers of torch."""
+    sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    while type(sampler) is data.BatchSampler:
+        sampler = sampler.sampler
+    return sampler
+
+
+class _Hasher(pickle.Pickler):
+    """Writes a hash in place of each tensor, since a pickle has its address and all of the memory that it is a view of."""
+
+    @override
+    def persistent_id(self, value: Any) -> list[int] | None:
+        if isinstance(value, Tensor):
+            return digests([value if value.layout == torch.strided else value.values()])
+        return None
+
+
+def beginning_of(loader: Any, first_batch: Any) -> int:
+    """Return a number that comes again if a loader repeats a pass from its start; -1 if the batch cannot be hashed.
+
+    It is a hash of the first batch. A known sampler that shuffles always begins again, so there the loader's length suffices,
+    and random numbers that no checkpoint holds may change the batch.
+    """
+    sampler = _sampler_of(loader) if getattr(loader.__class__, "__iter__", None) is data.DataLoader.__iter__ else None
+    shuffles = type(sampler) is not data.SequentialSampler and getattr(sampler, "shuffle", True)
+    is_known = type(sampler) in _SAMPLERS or type(_private.wrapped_sampler(sampler)) in _SAMPLERS
+    is_ours = isinstance(sampler, PartitionSampler) and type(sampler).__module__.startswith("lightning_dopt.")
+    if (is_known and shuffles) or is_ours or sized_len(loader) == 1:
+        return len(loader)
+    with io.BytesIO() as file, suppress(Exception):  # objects refuse to be pickled with any error
+        _Hasher(file).dump(first_batch)
+        return zlib.crc32(file.getvalue())
+    return -1
 
 
 def may_draw(loader: Any) -> bool:
@@ -199,9 +246,7 @@ def may_draw(loader: Any) -> bool:
     """
     if loader.__class__ is not data.DataLoader:
         return True
-    sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-    while type(sampler) is data.BatchSampler:
-        sampler = sampler.sampler
+    sampler = _sampler_of(loader)
     if type(sampler) not in _SAMPLERS or getattr(sampler, "generator", None) is torch.default_generator:
         return True
     return not (loader.num_workers or _only_indexes(loader))
@@ -219,7 +264,7 @@ def _only_indexes(loader: Any) -> bool:
 
 def draw(generator: torch.Generator | None = None) -> int:
     """Draw an integer from [0, 2^63) as a ``DataLoader`` does when it is iterated."""
-    return int(torch.empty((), dtype=torch.int64).random_(generator=generator).item())
+    return int(torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator).item())
 
 
 def unwrapped(loader: Any) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import repeat
+from itertools import chain, islice, repeat
 from typing import Any
 
 import torch
@@ -11,7 +11,6 @@ from lightning_dopt._utils.tensors import local
 from lightning_dopt.checkpoints import _private_loops as loops
 from lightning_dopt.checkpoints._private_loops import has_stages as has_stages
 from lightning_dopt.checkpoints.resumable_loader import (
-    LoaderPass,
     ResumableLoader,
     SeededLoader,
     Start,
@@ -22,7 +21,7 @@ from lightning_dopt.checkpoints.resumable_loader import (
 )
 from lightning_dopt.checkpoints.rng import rng_state, set_rng_state
 from lightning_dopt.errors import as_refusal
-from lightning_dopt.lightning import Trainer, TrainerFn
+from lightning_dopt.lightning import Trainer, TrainerFn, rank_zero_info
 
 SECRET = "secret"
 """Entry of a callback's state that only the checkpoint of its own rank holds."""
@@ -33,8 +32,9 @@ class ExactResume:
 
     The state holds the global random generators, the generators at the start of the epoch's loading, the number of
     batches used in the epoch, and, while gradients accumulate, these gradients. On resume the batches of the epoch are
-    loaded again and dropped, which takes as long as loading them took. Loaders with a ``state_dict`` (torchdata's
-    ``StatefulDataLoader``) restore their position themselves.
+    loaded again and dropped, which takes as long as loading them took. That needs a loader that is known to begin the
+    epoch again: by its sampler, or by the same first batch. Any other is left alone, as under DDP, since the user's code may
+    have restored its position. So are loaders with a ``state_dict`` (torchdata's ``StatefulDataLoader``).
 
     Validation within ``fit`` does not change the random generators: a checkpoint written in ``on_train_batch_end`` comes
     before the validation after this batch, which Lightning does not repeat.
@@ -91,6 +91,7 @@ class ExactResume:
             "epoch": epoch,
             "starts": dict(self._starts),
             "batches": batches,
+            "beginnings": _beginnings(trainer),
             "ended": ended,
             "loaders": [loader.state_dict() for loader in _stateful(trainer)],
             "gradients": _accumulated_gradients(trainer),
@@ -197,10 +198,12 @@ class ExactResume:
             elif mid_epoch:
                 # Lightning misses this if configure_optimizers has asked for the number of batches.
                 loader.load_state_dict(saved)
+        prefetched = _beginnings(trainer)
         loops.begin_pass(trainer)
-        if mid_epoch:
-            _skip_batches(trainer, state["batches"])
-        if loops.ahead(trainer):
+        left_alone = _skip_batches(trainer, state) if mid_epoch and state["batches"] else {}
+        # A stream that advances its own position has given the next batch to Lightning already.
+        has_advanced = any(beginning != prefetched[place] for place, beginning in left_alone.items())
+        if loops.ahead(trainer) and not has_advanced:
             # Loaders of unknown length are fetched one batch ahead, and that batch is from the wrong position.
             loops.replace_ahead(trainer, [loops.next_batch(trainer)])
         if same_epoch:
@@ -235,14 +238,29 @@ def _without_secret(state: Any) -> Any:
     return state
 
 
-def _skip_batches(trainer: Trainer, batches: int) -> None:
-    """Load ``batches`` combined batches again and drop them, except from stateful loaders."""
+def _beginnings(trainer: Trainer) -> dict[int, int | None]:
+    """Return how each wrapped training loader has begun its epoch, by its index."""
+    loaders = enumerate(loops.training_loaders(trainer) or ())
+    return {place: loader.beginning for place, loader in loaders if type(loader) is ResumableLoader}
+
+
+def _skip_batches(trainer: Trainer, state: dict[str, Any]) -> dict[int, int | None]:
+    """Drop the used batches of the loaders that have begun the epoch again. Return how the other wrapped ones have begun."""
+    batches = state["batches"]
     passes = loops.passes(trainer)
-    # Stateful loaders are at their position already, and must not advance.
-    stateful = {index: one for index, one in enumerate(passes) if not isinstance(one, LoaderPass)}
-    for index in stateful:
-        passes[index] = repeat(None)
-    loops.set_passes(trainer, passes)
+    for place in _beginnings(trainer):
+        passes[place] = chain(list(islice(passes[place], 1)), passes[place])
+    found = _beginnings(trainer)
+    # Checkpoints of 0.9.0 and before cannot tell, and count on a loader that begins again.
+    saved = found | state.get("beginnings", {})
+    left_alone = {place: now for place, now in found.items() if now != saved[place] or now == -1}
+    for place in left_alone:
+        # A later checkpoint also counts its batches from the epoch's start.
+        _stateful(trainer)[place].beginning = saved[place]
+        rank_zero_info("A training loader has not begun its epoch again, so the resumed run skips none of its batches")
+    # These and stateful loaders are at their position already, and must not advance.
+    resting = {place: one for place, one in enumerate(passes) if place in left_alone or place not in found}
+    loops.set_passes(trainer, [repeat(None) if place in resting else one for place, one in enumerate(passes)])
     for done in range(batches):
         try:
             loops.next_of_passes(trainer)
@@ -253,10 +271,8 @@ def _skip_batches(trainer: Trainer, batches: int) -> None:
             )
             raise as_refusal(RuntimeError(message)) from None
     # The iterators are read again, because cycled loaders may have replaced theirs.
-    passes = loops.passes(trainer)
-    for index, one in stateful.items():
-        passes[index] = one
-    loops.set_passes(trainer, passes)
+    loops.set_passes(trainer, [resting.get(place, one) for place, one in enumerate(loops.passes(trainer))])
+    return left_alone
 
 
 def _last_epoch(trainer: Trainer) -> int | None:

@@ -237,6 +237,12 @@ def test_workers_and_global_numbers_are_those_of_an_ordinary_loader() -> None:
     assert [batch.tolist() for batch in SeededLoader(loader, lambda _: (0, state))] == stock
 
 
+def test_a_loader_draws_on_the_cpu_whatever_the_default_device_is() -> None:
+    with torch.device("meta"):
+        drawn = resumable_loader.draw(torch.Generator().manual_seed(0))
+    assert drawn == resumable_loader.draw(torch.Generator().manual_seed(0))
+
+
 def test_wrapper_passes_for_the_loader_it_wraps() -> None:
     inner = DataLoader(Noisy(), BATCH, shuffle=True)
     loader = ResumableLoader(inner, seeded_start(1))
@@ -660,7 +666,7 @@ def test_fit_after_a_search_for_the_learning_rate(tmp_path: Path, monkeypatch: p
 
 def test_other_data_is_refused(tmp_path: Path) -> None:
     save = SaveAll(tmp_path, ("batch",))
-    fit("random", callback=save, max_epochs=1)
+    fit(DataLoader(Noisy(), BATCH), callback=save, max_epochs=1)
     with pytest.raises(RuntimeError, match="ended after 2 batches, but the checkpoint was saved after 3"):
         fit(DataLoader(Noisy(4), BATCH), ckpt=save.saved[2], max_epochs=2)
     with pytest.raises(RuntimeError, match="stateful loaders"):
