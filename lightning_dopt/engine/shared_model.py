@@ -36,6 +36,12 @@ def anchors_of(engine: Engine) -> dict[str, Tensor]:
     return anchors_by_name(runner for runner in of_parameters(engine.runners) if not runner.stale)
 
 
+def applied_rounds(engine: Engine) -> float:
+    """Return the rounds that have moved the shared model, as a mean over its lanes. It is the same on all ranks."""
+    counts = [runner.rounds - len(lane.flights) for runner in of_parameters(engine.runners) for lane in runner.lanes]
+    return sum(counts) / max(len(counts), 1)
+
+
 def _round_sync(engine: Engine) -> Sync:
     return next(sync for sync in engine.plan if sync.what.slot == "parameters")
 

@@ -48,7 +48,7 @@ class MeanModel:
             consensus.evaluate = "consensus"
         else:
             consensus.evaluate = self._evaluate
-        consensus.show()
+        consensus.show(validates=validates)
         if not consensus.anchored:
             self.result_step = self._run.step
 

@@ -62,3 +62,20 @@ def test_a_resumed_run_counts_its_earlier_means():
     whole.save(state)
     resumed.load(state)
     assert resumed.choose(400) == whole.choose(400) == Mean.SHARED != behind(16).choose(400)
+
+
+def test_validations_take_a_mean_while_the_shared_model_is_stale_and_checkpoints_do_not():
+    choice, resumed, state = behind(16), behind(16), {"step": 30}
+    assert [choice.choose(step, rounds=rounds) for step, rounds in [(10, 1), (10, 1), (20, 2)]] == [Mean.SHARED] * 3
+    assert choice.choose(25) == Mean.SHARED
+    assert choice.choose(30, rounds=2) == choice.choose(30) == Mean.COMPRESSED
+    choice.save(state)
+    resumed.load(state)
+    for each in (choice, resumed):
+        assert each.choose(35) == Mean.SHARED
+        assert each.choose(40, rounds=3) == Mean.COMPRESSED
+        assert each.choose(50, rounds=5) == Mean.SHARED
+
+
+def test_the_first_validation_does_not_score_the_untrained_model():
+    assert behind(16).choose(10, rounds=0) == Mean.COMPRESSED

@@ -177,7 +177,7 @@ def test_the_forecast_chooses_the_same_mean_without_a_fitter(name):
     assert on_ranks(job)[0] == pytest.approx(told.total_bytes, rel=0.03)
 
 
-def test_attach_shows_the_shared_model_unless_the_mean_is_asked_for(monkeypatch):
+def test_attach_saves_the_shared_model_unless_the_mean_is_asked_for(monkeypatch):
     monkeypatch.setattr("lightning_dopt.engine.mean_choice.LARGE", 0)
 
     def sent(rank, **options):
@@ -188,7 +188,7 @@ def test_attach_shows_the_shared_model_unless_the_mean_is_asked_for(monkeypatch)
             model(torch.full((1, 4), 1.0 + rank)).sum().backward()
             optimizer.step()
             begun = run.ledger.total
-            with run.mean_model():
+            with run.model_to_save("a checkpoint"):
                 shown = run.ledger.total
         count = len(flat(model))
         return (shown - begun) / count, (run.ledger.total - shown) / count, flat(model)

@@ -16,6 +16,7 @@ from lightning_dopt.engine.forecast.means import Means, changed_at_end, closed, 
 from lightning_dopt.engine.forecast.sized import META, SizedEngine
 from lightning_dopt.engine.forecast.world import AllRanks
 from lightning_dopt.engine.mean_choice import Mean
+from lightning_dopt.engine.shared_model import applied_rounds
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 from lightning_dopt.sync.ladder import Rung
@@ -235,7 +236,7 @@ class _DryRun:
     def validate(self) -> None:
         """Count the communication of a validation or a checkpoint."""
         waited = self._waited()
-        choice = self._choose_mean()
+        choice = self._choose_mean(applied_rounds(self.engine))
         if choice != Mean.EXACT:
             self.world.run(self.engine.wait_pending())
         if choice == Mean.COMPRESSED:
@@ -270,12 +271,12 @@ class _DryRun:
         self.peak_step_bytes = max(self.peak_step_bytes, world.most_since(bytes_before))
         self.pauses["end"] = self._waited() - waited
 
-    def _choose_mean(self) -> Mean:
+    def _choose_mean(self, rounds: float | None = None) -> Mean:
         choice, step = self.engine.mean_choice, self.engine.step
         if self.world.link is not None:
             computing = max(rank.clock.now - rank.clock.stall_s for rank in self.world.ranks)
             choice.expect(self.world.link, computing / step)
-        return choice.choose(step) if self._may_avoid_mean else Mean.EXACT
+        return choice.choose(step, rounds=rounds) if self._may_avoid_mean else Mean.EXACT
 
     def _waited(self) -> float:
         """Return the seconds that the slowest rank has waited so far."""

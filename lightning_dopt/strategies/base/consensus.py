@@ -16,7 +16,7 @@ from lightning_dopt.comm.world import Comm
 from lightning_dopt.engine import Engine
 from lightning_dopt.engine.equal import KnownMeans, digests
 from lightning_dopt.engine.mean_choice import Mean
-from lightning_dopt.engine.shared_model import CompressedMean, anchors_of
+from lightning_dopt.engine.shared_model import CompressedMean, anchors_of, applied_rounds
 from lightning_dopt.flat.slots import STATISTICS, Lane, real, shaped
 from lightning_dopt.lightning import rank_zero_info
 from lightning_dopt.strategies.base import _private_ddp
@@ -27,7 +27,7 @@ from lightning_dopt_command.units import as_bytes, as_seconds
 
 _REMARKS = {
     Mean.COMPRESSED: " Validations and checkpoints had the mean of all replicas, sent in three bits.",
-    Mean.SHARED: " Validations and checkpoints during training had the model of the last rounds; the final one has every step.",
+    Mean.SHARED: " Some validations or checkpoints during training had the model of the last rounds; the final one has every step.",
 }
 
 
@@ -158,23 +158,24 @@ class ConsensusModel:
         """Whether the module holds the consensus model."""
         return self._swap is not None
 
-    @property
-    def _choice(self) -> Mean:
-        """The model that ``evaluate="auto"`` takes after this step. The first call after a step is collective."""
+    def _choose(self, validates: bool = False) -> Mean:
+        """Return the model that ``evaluate="auto"`` takes after this step. The first call after a step is collective."""
         if self.evaluate != "auto":
             return Mean.EXACT
         engine = self.engine
         if engine.mean_choice.needs_times(engine.step):
             engine.run(engine.wait_pending())
             engine.run(engine.mean_choice.measure(engine.step, self._device))
-        choice = engine.mean_choice.choose(engine.step, self.is_stopping())
+        choice = engine.mean_choice.choose(
+            engine.step, self.is_stopping(), applied_rounds(engine) if validates else None
+        )
         self._cheapest = max(self._cheapest, choice)
         return choice
 
     @property
     def avoids_mean(self) -> bool:
         """Whether ``evaluate="auto"`` finds the exact mean too costly after this step."""
-        return self._choice != Mean.EXACT
+        return self._choose() != Mean.EXACT
 
     @property
     def remark(self) -> str:
@@ -191,7 +192,7 @@ class ConsensusModel:
         """Whether :meth:`model` is the shared model now. After the last step it is the final one, which has every step."""
         if self.evaluate == "anchor":
             return not self.is_last_step() or self.engine.plan.acts_at_end
-        return self._choice == Mean.SHARED and not (self.is_last_step() and self.compresses_final_mean)
+        return self._choose() == Mean.SHARED and not (self.is_last_step() and self.compresses_final_mean)
 
     def measure(self) -> None:
         """Update :attr:`distance`. Collective."""
@@ -323,8 +324,9 @@ class ConsensusModel:
         self.known.keep(found)
         return {own[name]: mean for name, mean in found.items()}
 
-    def show(self, read_only: bool = False) -> None:
+    def show(self, read_only: bool = False, validates: bool = False) -> None:
         """Swap the consensus :meth:`model` into the module until :meth:`hide`. Collective."""
+        self._choose(validates)
         self._swap = self.model(read_only)
         self._swap.toggle()
         # Hashes and addresses show later whether callbacks have written to the consensus model.

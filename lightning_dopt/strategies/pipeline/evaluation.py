@@ -87,7 +87,7 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
         self._share_buffers()
         self._show = self.parts.hide()  # before training they are still on the host
         if self.replicas is not None:
-            self.replicas.consensus.show()
+            self.replicas.consensus.show(validates=True)
 
     @override
     def on_validation_end(self) -> None:

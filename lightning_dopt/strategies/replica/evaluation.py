@@ -51,7 +51,7 @@ class Evaluation:
         if self._replica.evaluate != "local":
             self._driver.writes.settle()
             self._agreement.compare_places(Place.VALIDATION)
-            self._consensus.show()
+            self._consensus.show(validates=True)
 
     def log(self) -> None:
         """Log the distance between replicas when validation began, and the bytes sent until then. Collective."""
