@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 
 def leaves(batch: Any) -> Iterator[Any]:
@@ -65,3 +65,12 @@ def synchronize(device: torch.device) -> None:
         functions.synchronize()
     else:
         functions.synchronize(device)
+
+
+def live_state(module: nn.Module) -> dict[str, Any]:
+    """Return the state dict of a module with the tensors themselves, also if its ``state_dict`` takes no arguments."""
+    try:
+        return module.state_dict(keep_vars=True)
+    except TypeError:
+        own = nn.Module.state_dict(module, keep_vars=True)
+        return {name: own.get(name, value) for name, value in module.state_dict().items()}

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from lightning_dopt._utils.patch import patch
+from lightning_dopt._utils.tensors import live_state
 from lightning_dopt.comparison.methods import only_runs_plan
 from lightning_dopt.lightning import LightningDataModule, LightningModule
 
@@ -143,7 +144,7 @@ def _state(module: nn.Module, trained: bool) -> tuple[list[Tensor], list[object]
     tensors: list[Tensor] = [*module.parameters(), *module.buffers()]
     facts: list[object] = [(id(weight), weight.requires_grad) for weight in module.parameters()]
     if trained:
-        saved = module.state_dict(keep_vars=True).items()
+        saved = live_state(module).items()
         averaged = {id(t) for name, t in saved if t.is_floating_point() or name.endswith("num_batches_tracked")}
         tensors = [buffer for buffer in module.buffers() if id(buffer) not in averaged]
     for part in module.modules():

@@ -40,7 +40,7 @@ def load_state(owner: Any, state: Any, strict: bool = True) -> None:
         owner.load_state_dict(state)
         return
     module = uncompiled(owner)
-    present_names = {plain_name(name): name for name in module.state_dict(keep_vars=True)}
+    present_names = {plain_name(name): name for name in module.state_dict()}
     renamed = OrderedDict()
     for name, value in state.items():
         renamed[present_names.get(plain_name(name), name)] = value

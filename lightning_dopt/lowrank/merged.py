@@ -11,6 +11,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from lightning_dopt._utils.tensors import live_state
 from lightning_dopt.checkpoints.format import FORMAT, migrated
 from lightning_dopt.engine.equal import digests
 from lightning_dopt.lowrank import _private, forms, in_checkpoints, notes, report
@@ -38,12 +39,12 @@ def is_merged(model: nn.Module) -> bool:
 def merge(model: nn.Module) -> None:
     """Give a converted model its dense layers, which also load factors."""
     made = conversions(model)
-    before = model.state_dict(keep_vars=True)
+    before = live_state(model)
     loaders = {path: forms.FactorLoader(layer) for path, layer in low_rank_layers(model).items()}
     _make_plain(model)
     for path, loader in loaders.items():
         _private.set_factor_loader(model.get_submodule(path), loader)
-    after = model.state_dict(keep_vars=True)
+    after = live_state(model)
     products = [name for name in after if name not in before]
     vars(model)[_ATTRIBUTE] = {
         "conversions": made,

@@ -13,6 +13,7 @@ from torch import nn
 import lightning_dopt as dopt
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.strategies.pipeline import absent
+from tests.support.hosted_scripts import hosted
 from tests.support.trainer_tools import Regressor, flat, on_ranks, regression, trainer
 
 pytestmark = pytest.mark.slow
@@ -107,3 +108,58 @@ def test_the_gradient_norm_of_a_single_stage_is_refused():
     absent.empty_out(stages[1].weight, "1.weight", torch.device("cpu"))
     with pytest.raises(RefusalError, match=r"grad_norm\(\) would miss the gradient of '1.weight'"):
         grad_norm(stages, 2)
+
+
+class Lean(Regressor):
+    """Leaves constant buffers out of its checkpoints."""
+
+    def __init__(self):
+        super().__init__()
+        self.strict_loading = False
+        self.register_buffer("codes", torch.arange(250_000, dtype=torch.int32))
+        self.register_buffer("features", torch.linspace(0, 1, 250_000))
+
+    def on_save_checkpoint(self, checkpoint):
+        del checkpoint["state_dict"]["codes"], checkpoint["state_dict"]["features"]
+
+
+def test_constant_buffers_that_a_hook_drops_are_in_no_file(tmp_path):
+    def job(_):
+        for name in NAMES:
+            made = trainer(name, 3, max_steps=3, callbacks=[ModelCheckpoint(tmp_path / name)])
+            made.fit(Lean(), regression(96))
+            made.save_checkpoint(tmp_path / name / "after.ckpt")
+
+    on_ranks(job, 3)
+    sizes = {file.relative_to(tmp_path): file.stat().st_size for file in tmp_path.rglob("*") if file.is_file()}
+    assert len(sizes) == len(NAMES) * 2 * (1 + 3)
+    assert not {name: size for name, size in sizes.items() if size > 500_000}
+
+
+class WithoutArguments(Regressor):
+    def state_dict(self):
+        return super().state_dict()
+
+
+def test_a_state_dict_may_take_no_arguments(tmp_path):
+    def fit(name, kind, path=None):
+        torch.manual_seed(0)
+        made = trainer(name, max_steps=6, callbacks=[ModelCheckpoint(tmp_path / name, "{step}", save_top_k=-1)])
+        made.fit(module := kind(), regression(32), ckpt_path=path)
+        return flat(module)
+
+    def job(_):
+        for name in NAMES:
+            assert torch.equal(fit(name, WithoutArguments), fit(name, Regressor)), name
+            fit(name, WithoutArguments, min((tmp_path / name).glob("*.ckpt")))
+
+    on_ranks(job)
+
+
+def test_a_state_dict_of_a_hosted_machine_may_take_no_arguments(tmp_path):
+    def script(machine):
+        machine.trainer([ModelCheckpoint("saved")], max_steps=12).fit(module := WithoutArguments(), regression(32))
+        return flat(module)
+
+    one, other = (outcome.result for outcome in hosted(script, tmp_path))
+    assert torch.equal(one, other)

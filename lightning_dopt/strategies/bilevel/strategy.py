@@ -147,7 +147,7 @@ class BilevelStrategy(ReplicaStrategy):
         module, world = self.lightning_module, self.world
         assert isinstance(module, BilevelModule)
         assert world is not None
-        saved = set(module.state_dict(keep_vars=True))
+        saved = set(module.state_dict())
         lower, upper = module_levels(module)
         return BilevelEngine(
             self.plan,

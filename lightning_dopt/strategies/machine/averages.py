@@ -38,7 +38,7 @@ def _tensors_of_copy(value: object, module: nn.Module) -> dict[str, Tensor]:
         return {".n_averaged": value.n_averaged, **_tensors_of_copy(value.module, module)}
     if not isinstance(value, nn.Module):
         return {}
-    saved = value.state_dict(keep_vars=True)
+    saved = value.state_dict()
     tensors = dict(value.named_parameters()) | {name: b for name, b in value.named_buffers() if name in saved}
     own = set(map(id, [*module.parameters(), *module.buffers()]))
     # A copy of a part of the module has other names, which must not be taken for the module's.

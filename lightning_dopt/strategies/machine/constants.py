@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from lightning_dopt._utils.tensors import live_state
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.lowrank.convert import conversions
 from lightning_dopt.sites import pretrained, trees
@@ -37,7 +38,7 @@ def constants(loop: Loop, tensors: SiteTensors) -> tuple[bytes, list[Blob]]:
         """Return the name of the anchor for each key of a state dict that has one."""
         return {key: names[id(value)] for key, value in state.items() if id(value) in names}
 
-    plain = module.state_dict(keep_vars=True)
+    plain = live_state(module)
     checkpoint = loop.checkpoint_of(plain)
     state = checkpoint["state_dict"]
     # A hook may have converted weights, or left trained ones out.

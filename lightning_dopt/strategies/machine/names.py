@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from torch import Tensor, nn
 
 from lightning_dopt._utils.names import plain_name
+from lightning_dopt._utils.tensors import live_state
 
 T = TypeVar("T")
 
@@ -41,4 +42,4 @@ class TensorNames:
 
     def state(self, module: nn.Module) -> dict[str, Any]:
         """Return the state dict of a module, with the tensors themselves."""
-        return self.of(module.state_dict(keep_vars=True).items())
+        return self.of(live_state(module).items())

@@ -8,6 +8,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from lightning_dopt._utils.tensors import live_state
 from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.comm.world import World
 from lightning_dopt.engine import Engine
@@ -80,7 +81,7 @@ class PipelineReplicas(PlanDriver):
 def _make_engine(
     plan: Plan, module: LightningModule, world: World, foreign: Collection[str], index: OptimizerIndex
 ) -> Engine:
-    saved = {id(tensor) for tensor in module.state_dict(keep_vars=True).values()}
+    saved = {id(tensor) for tensor in live_state(module).values()}
     engine = Engine(
         plan.with_options(fit_link=False),  # the stages of a replica would choose apart
         {name: p for name, p in index.trainable.items() if name not in foreign},

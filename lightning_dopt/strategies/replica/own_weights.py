@@ -75,24 +75,28 @@ def with_own_weights(checkpoint: State, origins: Origins, own: State) -> State:
 def hash_removed(
     checkpoint: State, origins: Origins, module: nn.Module, trained: Collection[str], swapped: Collection[Tensor]
 ) -> dict[str, int]:
-    """Return a hash of each weight that hooks have taken out of a checkpoint, if replicas may differ in it.
+    """Return a hash of each weight that hooks have taken out of a checkpoint, if the plan trains or swaps it.
 
     Args:
         checkpoint: As the hooks have left it.
         origins: Those of its weights.
         module: Holds the weights that the hooks were given.
         trained: The names of the parameters that the plan has.
-        swapped: The tensors of which a replica has its own values, such as a teacher. Other frozen ones are equal, and may be huge.
+        swapped: The tensors of which a replica has its own values, such as a teacher. Others are equal, and may be huge.
     """
     kept = {origins.get(tensors.place(value)) for _, value in tensors.found(checkpoint)}
-    weights = {name: value for name, value in module.state_dict(keep_vars=True).items() if isinstance(value, Tensor)}
-    frozen = {id(parameter) for name, parameter in module.named_parameters() if plain_name(name) not in trained}
-    own = {tensors.place(tensor.detach()) for tensor in swapped}
-    frozen -= {id(value) for value in weights.values() if tensors.place(value.detach()) in own}
+    weights = {name: value for name, value in module.state_dict().items() if isinstance(value, Tensor)}
+    places = {tensors.place(value) for name, value in weights.items() if plain_name(name) in trained}
+    places |= {tensors.place(tensor.detach()) for tensor in swapped}
     # A tied weight is kept under only one of its names.
-    skipped = frozen | {id(value) for name, value in weights.items() if name in kept}
-    removed = {name: value.detach() for name, value in weights.items() if id(value) not in skipped}
+    places -= {tensors.place(value) for name, value in weights.items() if name in kept}
+    removed = {name: value for name, value in weights.items() if tensors.place(value) in places}
     return dict(zip(removed, digests(removed.values()), strict=True)) if removed else {}
+
+
+def own_removed(hashes: dict[str, int], own: State) -> dict[str, tuple[int, Tensor]]:
+    """Pair the results of :func:`hash_removed` with the replica's own weights, where these differ from the consensus model."""
+    return {name: (saved, own[name]) for name, saved in hashes.items() if digests([own[name]]) != [saved]}
 
 
 @torch.no_grad()
@@ -101,7 +105,7 @@ def restore_removed(module: nn.Module, removed: dict[str, tuple[int, Tensor]]) -
 
     Args:
         module: Has loaded the checkpoint.
-        removed: For each name of :func:`hash_removed`, the hash and the replica's own weight.
+        removed: The result of :func:`own_removed`.
     """
     loaded = module.state_dict()
     for name, (saved_hash, own) in removed.items():

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from lightning_dopt._utils.tensors import live_state
 from lightning_dopt.checkpoints import shard_folders
 from lightning_dopt.checkpoints.copies import copied
 from lightning_dopt.checkpoints.rank_store import Main
@@ -183,5 +184,5 @@ class ShardedCheckpoints:
 
 def _saved_buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
     """The buffers that belong to a checkpoint. Each rank has its own, and a sharded checkpoint keeps those of one."""
-    saved = {id(tensor) for tensor in module.state_dict(keep_vars=True).values()}
+    saved = {id(tensor) for tensor in live_state(module).values()}
     return {name: b.detach() for name, b in module.named_buffers() if id(b) in saved and not hasattr(b, "to_local")}
