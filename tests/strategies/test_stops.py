@@ -207,6 +207,7 @@ def test_a_worker_destroys_no_garbage_of_its_rank(tmp_path: Path) -> None:
     """The destructor of a CUDA event aborts a forked process."""
 
     def drop_and_read() -> None:
+        os.register_at_fork(after_in_child=gc.unfreeze)  # the suite freezes each fork by itself
         gc.disable()
         dropped = Callback()
         dropped.cycle = dropped
