@@ -62,6 +62,16 @@ def test_a_saved_configuration_has_the_present_rule_unless_it_has_chosen_one(tmp
     assert {sync.outer for cli in (first, again) for sync in cli.trainer.strategy.plan} == {rule}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("gain", "warns"), [(2.8, False), (2.0, True)])
+def test_removed_gains_are_dropped_and_a_chosen_one_is_named(tmp_path, recwarn, gain, warns):
+    options = f"ramp: 8, table_gain: 1.4, head_gain: 1.2, adapter_gain: {gain}"
+    outer = f"outer: {{class_path: lightning_dopt.outer.BoundedNesterov, init_args: {{{options}}}}}"
+    plan = opened(tmp_path, EIGHT.replace("sync_every: 8", outer)).trainer.strategy.plan
+    assert {sync.outer for sync in plan} == {BoundedNesterov(ramp=8)}
+    assert any("adapter_gain" in str(each.message) for each in recwarn) == warns
+
+
 def frozen_strategy(tmp_path, name):
     """The other options of the file are those of a version of Lightning."""
     text = zipfile.ZipFile(removed.FILE).read(f"{name}.yaml").decode()

@@ -43,6 +43,9 @@ CHOSEN = [
     Habits(saving="apart", signal="rare", method="powersgd"),
     Habits(saving="apart", buffer="teacher", method="gossip"),
     Habits(wrapper="lookahead", method="pooled"),
+    Habits(factor="counting", momentum="high", optimizer="sgd", method="fast_gossip"),
+    Habits(loader="restores_itself", factor="counting", layout="3x1", method="slow_link"),
+    Habits(monitor="short_epochs", momentum="high", method="slow_link"),
     # Its slow weights are too far behind at the resume to be recognized again.
     Habits(
         wrapper="lookahead",

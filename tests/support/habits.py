@@ -48,6 +48,10 @@ AXES = {
     "signal": (0.75, "steady rare"),
     "reads": (0.7, "none late kept"),
     "saving": (0.6, "plain apart emptied renamed"),
+    "factor": (0.7, "none counting"),
+    "momentum": (0.8, "usual high"),
+    "loader": (0.5, "plain restores_itself"),
+    "monitor": (0.5, "none short_epochs"),
 }
 """For each axis, the chance of its first choice, which is the plainest, and all choices."""
 PLAIN = {axis: choices.split()[0] for axis, (_, choices) in AXES.items()}
@@ -95,7 +99,7 @@ class Habits(SimpleNamespace):
     def make_possible(self):
         """Take back choices that DDP cannot run, or that Lightning cannot resume, together."""
         # These axes give way to all others, and come last.
-        added = {"aside": self.aside, "update": self.update, "wrapper": self.wrapper}
+        added = {axis: getattr(self, axis) for axis in ("aside", "update", "wrapper", "factor", "loader", "monitor")}
         self._reset(*added)
         self._fit_loop()
         for axis, choice in added.items():
@@ -109,7 +113,19 @@ class Habits(SimpleNamespace):
         may_leave_unused = self.recompute != "reentrant" and self.zero == "none" and self.front != "sparse"
         has_two = self.loop in ("two_optimizers", "toggled", "actor_critic") and self.turns == "all"
         has_plain_turns = has_two and steps_each_batch and self.passes == "one" and may_leave_unused
+        keeps_gradients = self.hook in ("previous", "filtered") or self.zero != "none" or self.aside == "unoptimized"
+        has_own_memory = keeps_gradients or self.update == "own_clip" or self.reads != "none"
         return {
+            "counting": self.schedule == "none",
+            # Its checkpoint lies within an epoch, where none of the module's own memories are saved.
+            "restores_itself": is_automatic and steps_each_batch and not has_own_memory and self.freeze == "none",
+            # Each batch must move the weights.
+            "short_epochs": has_lightnings_step
+            and steps_each_batch
+            and self.schedule != "by_hand"
+            and self.precision == "32-true"
+            and self.hook not in ("cleared", "emptied")
+            and self.method == "slow_link",
             "without_grad": may_leave_unused and self.loop != "toggled",
             # Nothing clears the gradient of such a weight, and only checkpoints of manual optimization have it.
             "unoptimized": self.override == "none" and self.passes != "sharpness" and self.loop != "toggled",
@@ -208,6 +224,30 @@ class Lookahead(torch.optim.Optimizer):
         self.state = self.base_optimizer.state
 
 
+class CountingFactor:
+    """A function for ``LambdaLR`` that takes the step from the number of its calls."""
+
+    def __init__(self):
+        self.calls = 0
+
+    def __call__(self, _):
+        self.calls += 1
+        return 0.9**self.calls
+
+
+class ContinuingSampler(torch.utils.data.Sampler):
+    """Begins its next pass at a position, which the module restores."""
+
+    first = 0
+
+    def __len__(self):
+        return BATCHES
+
+    def __iter__(self):
+        first, self.first = self.first, 0
+        return iter(range(first, BATCHES))
+
+
 class Block(nn.Module):
     def __init__(self, habits, width, dropout):
         super().__init__()
@@ -226,6 +266,9 @@ class Network(LightningModule):
     def __init__(self, habits, dropout):
         super().__init__()
         self.habits = habits
+        self.factor = CountingFactor()
+        self.sampler = ContinuingSampler()
+        self.validated = []
         width = 16 if habits.sizes == "even" else 15
         self.front = self._make_front(width)
         self.blocks = nn.ModuleList(Block(habits, width, dropout) for _ in range(2))
@@ -331,6 +374,7 @@ class Network(LightningModule):
         return 0
 
     def validation_step(self, batch, index):
+        self.validated.append(torch.cat([p.detach().flatten() for p in self.parameters()]))
         self.log("val_loss", self.score(self.embed(batch[0]), batch[1], 0), sync_dist=True)
 
     @torch.no_grad()
@@ -361,14 +405,17 @@ class Automatic(Network):
         if self.habits.schedule == "one_cycle":
             made = [lr_scheduler.OneCycleLR(each, 0.004, total_steps=BATCHES * EPOCHS + 1) for each in optimizers]
             return optimizers, [{"scheduler": each, "interval": "step"} for each in made]
+        if self.habits.factor == "counting":
+            return optimizers, [{"scheduler": lr_scheduler.LambdaLR(optimizers[0], self.factor), "interval": "step"}]
         return optimizers, [
             lr_scheduler.StepLR(each, 1, 0.7) for each in optimizers if self.habits.schedule == "by_epoch"
         ]
 
     def _optimizer(self, weights):
         kind = self.habits.optimizer
+        is_high = self.habits.momentum == "high"
         if kind == "sgd":
-            return torch.optim.SGD(weights, 0.02, momentum=0.8)
+            return torch.optim.SGD(weights, 0.02, momentum=0.99 if is_high else 0.8)
         if kind == "rmsprop":
             return torch.optim.RMSprop(weights, 0.0005, eps=1e-3)
         if kind == "groups":
@@ -376,7 +423,8 @@ class Automatic(Network):
             weights = [{"params": [p for p in weights if p.dim() > 1]}, vectors]
         lr = torch.tensor(0.002) if kind == "tensor_lr" else 0.002
         # A large epsilon keeps Adam from magnifying the rounding of gradients that are nearly zero.
-        return torch.optim.AdamW(weights, lr, eps=1e-3, **{kind: True} if kind in ("fused", "foreach") else {})
+        betas = (0.99 if is_high else 0.9, 0.999)
+        return torch.optim.AdamW(weights, lr, betas, eps=1e-3, **{kind: True} if kind in ("fused", "foreach") else {})
 
     def on_train_epoch_start(self):
         self.earlier = {}
@@ -385,6 +433,7 @@ class Automatic(Network):
             self.blocks[0].requires_grad_((self.current_epoch > 0) == (self.habits.freeze == "until_epoch"))
 
     def on_train_start(self):
+        self.index = -1
         self.metrics = self.trainer.callback_metrics
 
     def _check_mean(self, metrics):
@@ -392,6 +441,7 @@ class Automatic(Network):
         assert metrics["number"] == mean, f"has read {metrics['number']} for the mean {mean}"
 
     def on_save_checkpoint(self, checkpoint):
+        checkpoint["position"] = self.index + 1
         kind = self.habits.saving
         if kind == "renamed":
             checkpoint["weights"] = checkpoint.pop("state_dict")
@@ -403,6 +453,8 @@ class Automatic(Network):
             checkpoint["state_dict"] = {}
 
     def on_load_checkpoint(self, checkpoint):
+        if self.habits.loader == "restores_itself":
+            self.sampler.first = checkpoint["position"]
         if self.habits.saving == "renamed":
             checkpoint["state_dict"] = checkpoint.pop("weights")
         elif self.habits.saving != "plain":

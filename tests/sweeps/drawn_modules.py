@@ -1,6 +1,7 @@
 """Drawn modules. With a lossless codec they reach DDP's weights, and under a drawn method they resume bit for bit."""
 
 import tempfile
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -12,6 +13,7 @@ from lightning.pytorch.strategies import DDPStrategy
 
 import lightning_dopt as dopt
 from lightning_dopt.engine import build
+from lightning_dopt.engine.mean_choice import Mean, MeanChoice
 from lightning_dopt.flat.slots import buckets
 from tests.support.habits import BATCHES, CLASSES, EPOCHS, FORBIDDEN, Habits, draw, module_with
 from tests.support.nodes import LastWeights, place
@@ -51,7 +53,7 @@ def cases():
 
 
 class Watcher(LastWeights):
-    """Also has the first weights, and saves after the first epoch."""
+    """Also has the first weights, and saves after the first epoch, or within the second for a loader that restores itself."""
 
     def __init__(self, path):
         self.path = path
@@ -63,6 +65,8 @@ class Watcher(LastWeights):
         if index + 1 == BATCHES:
             self.weights = flat(module, buffers=False)
             self.has_learned = module.has_transitions
+        if self.path and module.habits.loader == "restores_itself" and (trainer.current_epoch, index) == (1, 1):
+            trainer.save_checkpoint(self.path)
 
     def on_train_epoch_end(self, trainer, module):
         if self.path and trainer.current_epoch == 0:
@@ -82,6 +86,8 @@ class OwnTrial:
             "max_epochs": EPOCHS,
             "log_every_n_steps": 50,
         }
+        if habits.monitor == "short_epochs":
+            options |= {"limit_val_batches": 1, "val_check_interval": 1, "num_sanity_val_steps": 0}
         if habits.precision == "16-mixed":
             options["plugins"] = MixedPrecision(
                 "16-mixed", "cpu", torch.amp.GradScaler("cpu", 256.0, growth_interval=3)
@@ -107,14 +113,21 @@ class OwnTrial:
         inputs = torch.randn(BATCHES + 1, 4, 16, generator=torch.Generator().manual_seed(rank))
         batches = [(x, x[:, :CLASSES].argmax(1)) for x in inputs]
         loaders = [torch.utils.data.DataLoader(part, batch_size=None) for part in (batches[1:], batches[:1])]
+        if habits.loader == "restores_itself":
+            loaders[0] = torch.utils.data.DataLoader(batches[1:], batch_size=None, sampler=module.sampler)
         watcher = Watcher(save)
         made = trainer(strategy, self.devices, callbacks=[watcher], use_distributed_sampler=False, **self._options())
-        made.fit(module, *loaders, ckpt_path=resume)
+        # Behind a slow link the shared model stands in for the mean, and it moves only in rounds.
+        is_slow = habits.monitor == "short_epochs" and method == "slow_link"
+        with mock.patch.object(MeanChoice, "_best", return_value=Mean.SHARED) if is_slow else nullcontext():
+            made.fit(module, *loaders, ckpt_path=resume)
         return {
             "first": watcher.first,
             "last": watcher.weights,
             "final": flat(module),
             "steps": made.global_step,
+            "calls": module.factor.calls,
+            "repeats": is_slow and any(map(torch.equal, module.validated, module.validated[1:])),
             "is_erased": watcher.has_learned and not module.has_transitions,
         }
 
@@ -173,5 +186,10 @@ class OwnTrial:
             return "ranks that share gradients differ"
         if self._runs["whole"][0]["is_erased"]:
             return "the final model has lost the weights next to huge ones"
-        is_equal = torch.equal(self._runs["whole"][0]["final"], self._runs["resumed"][0]["final"])
+        whole, resumed = self._runs["whole"][0], self._runs["resumed"][0]
+        if "ddp" in self._runs and whole["calls"] != self._runs["ddp"][0]["calls"]:
+            return "the schedule was called more or less often than under DDP"
+        if whole["repeats"] or resumed["repeats"]:
+            return "two validations have scored the same weights"
+        is_equal = torch.equal(whole["final"], resumed["final"])
         return "" if is_equal else "the resumed run differs"
