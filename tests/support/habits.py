@@ -114,7 +114,7 @@ class Habits(SimpleNamespace):
         has_two = self.loop in ("two_optimizers", "toggled", "actor_critic") and self.turns == "all"
         has_plain_turns = has_two and steps_each_batch and self.passes == "one" and may_leave_unused
         keeps_gradients = self.hook in ("previous", "filtered") or self.zero != "none" or self.aside == "unoptimized"
-        has_own_memory = keeps_gradients or self.update == "own_clip" or self.reads != "none"
+        has_own_memory = keeps_gradients or self.update == "own_clip" or (self.reads, self.buffer) != ("none", "none")
         return {
             "counting": self.schedule == "none",
             # Its checkpoint lies within an epoch, where none of the module's own memories are saved.
