@@ -22,7 +22,9 @@ SAVED, STEPS = 7, 12
 
 def batches(seed=0):
     x = torch.rand(40, 4, generator=torch.Generator().manual_seed(seed)) * 2 - 1
-    return DataLoader(TensorDataset(x, x @ torch.tensor([[1.0], [-1.0], [0.5], [0.2]])), batch_size=2, shuffle=True)
+    # Frozen files have hashes of these numbers, and the last bit of a matrix product depends on the processor.
+    y = sum((x * torch.tensor([1.0, -1.0, 0.5, 0.2])).split(1, dim=1))
+    return DataLoader(TensorDataset(x, y), batch_size=2, shuffle=True)
 
 
 class Block(nn.Module):

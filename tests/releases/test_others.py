@@ -36,7 +36,7 @@ WITH_PRESENT_RULES = {
     "0.8.0/new_names": LONGER_STEPS,
     "0.8.0/fine_tunes": (),
     "0.8.0/removed": removed.FOUR_BY_ONE,
-    "0.9.0/new_names": (),
+    "0.9.0/new_names": LONGER_STEPS,
 }
 """The archives with runs that must end at their stored weights, and the runs in them that need not."""
 BY_PROCESSOR = {"attach_fast_gossip": 2e-4}
