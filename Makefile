@@ -240,9 +240,10 @@ $(PEERS)/.installed: $(NEEDS)recipes
 peers: peers-env  ## one script of faults for a hosted run, DDP under torchrun, torchft and hivemind: about ten minutes
 	$(BIN)/python -m benchmarks.hosted.peers --python $(PEERS)/bin/python
 
-chaos: $(NEEDS)all  ## kill, signal, pause and starve runs of all strategies at random moments; then 300 simulated hosted runs
+chaos: $(NEEDS)all  ## kill, signal, pause and starve runs of all strategies at random moments; then 400 drawn hosted runs
 	OMP_NUM_THREADS=1 $(BIN)/python -m tests.chaos
 	OMP_NUM_THREADS=1 $(BIN)/python -m tests.chaos.hosted 0 299
+	OMP_NUM_THREADS=1 $(BIN)/python -m tests.chaos.scripts 0 99
 
 clean:
 	rm -rf $(VENV) .venv-wheel .venv-oldest .venv-newest .venv-projects .venv-peers .venv-wine build dist site runs
