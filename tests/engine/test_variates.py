@@ -76,16 +76,25 @@ def test_a_small_classifier_gets_them_too_and_reaches_the_optimum_of_all(differ)
 
 
 @pytest.mark.slow
-def test_each_rank_warns_once_of_variates_that_run_away(monkeypatch):
+def test_variates_that_run_away_end_on_all_ranks_and_stay_so_after_a_resume(monkeypatch):
     monkeypatch.setattr("lightning_dopt.engine.variates.replica.RATE", -0.1)
 
     def backward(rank, replica, step):
         for name, gradient in zip(SHAPES, gradients(start(), rank, step), strict=True):
             replica[name].grad = gradient
 
+    def made():
+        run = dopt.Simulation(plan(control_variates=True), 2, start, backward, adam)
+        run.engines[1].variates._runaway = RunawayCheck([])  # only one rank notices
+        return run
+
     with pytest.warns(UserWarning, match=r"outgrown the gradients of 'layers\.[012]\.weight'") as caught:
-        dopt.Simulation(plan(control_variates=True), 2, start, backward, adam).run(240)
-    assert len(caught) == 2
+        run = made().run(240)
+    assert len(caught) == 1
+    for each in (run, resumed(made(), saved(run)).run(80)):
+        for engine in each.engines:
+            assert [name for name, variate in engine.variates.values.items() if variate.any()] == ["layers.3.weight"]
+        assert imbalance([engine.variates for engine in each.engines]) < 1e-4
 
 
 def test_gradients_that_fall_below_a_variate_are_no_runaway(recwarn):

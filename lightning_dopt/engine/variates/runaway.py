@@ -1,13 +1,14 @@
-"""Warn of a variate that runs away.
+"""Find a variate that runs away.
 
-A variate stands for a part of the gradient, so it should be the smaller of the two. Setting a larger one back to zero does not
+A variate stands for a part of the gradient, so it should be the smaller of the two. Switching a larger one off does not
 repair the weights that it has moved, so the user has to know.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -19,15 +20,16 @@ MARGIN = 1.5
 
 
 class RunawayCheck:
-    """Warns once if the variate of one of the weights ``names`` is larger than its gradients, and still grows."""
+    """Finds out whether the variate of one of the weights ``names`` is larger than its gradients, and still grows."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self._rounds = dict.fromkeys(names, 0)
         self._peaks: dict[str, float] = {}
+        self.has_found = False
 
     def after_round(self, name: str, variate: Tensor, own: Tensor, common: Tensor) -> None:
         """Take a variate, with the summaries of this replica's gradients and of those of all."""
-        if name not in self._rounds:
+        if self.has_found or name not in self._rounds:
             return
         self._rounds[name] += 1
         if self._rounds[name] % EVERY:
@@ -38,10 +40,19 @@ class RunawayCheck:
         self._peaks[name] = max(peak, mean_square)
         of_gradients = max(float(own.mean()), float(common.mean()))
         if mean_square > max(peak, MARGIN * of_gradients):
-            self._rounds.clear()
+            self.has_found = True
             warnings.warn(
-                f"the correction for different data has outgrown the gradients of {name!r}, which can ruin the model; "
-                "if the validation loss has risen, start a new run from an earlier model, "
-                "with only the output layer in outer=BoundedNesterov(corrected=[...])",
+                f"the correction for different data has outgrown the gradients of {name!r}, "
+                "so only the output layer is corrected from now on",
                 stacklevel=2,
             )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state."""
+        return {"rounds": dict(self._rounds), "peaks": dict(self._peaks), "has_found": self.has_found}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from saved state."""
+        self._rounds |= state["rounds"]
+        self._peaks = dict(state["peaks"])
+        self.has_found = state["has_found"]
