@@ -17,21 +17,23 @@ from lightning_dopt.strategies.machine.datasets import DECLARED
 def most_uses(trainer: Trainer, sampling: Sampling) -> int:
     """Return the number of ranks whose steps add up. Collective.
 
-    Samples are known to differ at different positions of equally long data sets, and in data sets with different declarations.
+    Samples differ in data sets with different declarations, and at different positions of copies. Equally long data sets count
+    as copies on one machine. Several machines may list the same files in different orders, so their copies must be declared.
     """
     if trainer.world_size == 1:
         return 1
     own_name, own_lengths = _name(sampling.dataset), _lengths(sampling.dataset)
     names, lengths = zip(*of_all_ranks(trainer, (own_name, own_lengths)), strict=True)
     group = [rank for rank, name in enumerate(names) if None in names or name == own_name]
-    are_copies = len(group) > 1 and all(lengths[rank] == own_lengths for rank in group)
+    has_one_order = None not in names or trainer.world_size == trainer.num_devices
+    are_copies = has_one_order and len(group) > 1 and all(lengths[rank] == own_lengths for rank in group)
     positions = of_all_ranks(trainer, _positions(sampling) if are_copies else torch.zeros(0))
     are_disjoint = are_copies and torch.cat([positions[rank] for rank in group]).bincount(minlength=1).max() <= 1
     uses = int(largest(trainer, 1 if are_disjoint else len(group)))
     if uses > 1:
         rank_zero_info(
             f"DifferentialPrivacy: {uses} ranks may train on one sample, so their steps add up; if each has samples of its "
-            f"own, give their data sets different values of the attribute {DECLARED}"
+            f"own, give their data sets different values of the attribute {DECLARED}; give copies in one order equal values"
         )
     return uses
 

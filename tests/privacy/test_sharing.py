@@ -11,6 +11,7 @@ from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subs
 import lightning_dopt as dopt
 from lightning_dopt.callbacks import DifferentialPrivacy
 from lightning_dopt.data import PoissonSampler
+from tests.support.nodes import place
 from tests.support.private_fits import run
 from tests.support.trainer_tools import on_ranks, quiet, regression
 
@@ -56,6 +57,24 @@ def test_the_steps_of_ranks_that_may_share_a_sample_add_up(strategy: Any) -> Non
         return counts
 
     assert on_ranks(job, timeout=180) == 2 * [{name: steps for name, (_, steps) in loaders(0).items()}]
+
+
+@pytest.mark.slow
+def test_machines_may_hold_the_same_samples_in_another_order_unless_they_declare_copies() -> None:
+    def job(rank: int) -> list[float]:
+        place(rank, devices=1)
+        counts = []
+        for declared in (None, "one order"):
+            data = regression(128).dataset
+            if rank and not declared:
+                data.tensors = tuple(tensor.flip(0) for tensor in data.tensors)
+            data.dopt_data_id = declared
+            private = DifferentialPrivacy(delta=1e-3)
+            run(private, data=drawn(data, range(rank, 128, 2)), strategy="ddp", num_nodes=2, max_steps=2)
+            counts.append(private.budget.count)
+        return counts
+
+    assert on_ranks(job, timeout=180) == 2 * [[4, 2]]
 
 
 @pytest.mark.slow
