@@ -114,8 +114,7 @@ def taken() -> int:
 
 def repeats_unfinished_command() -> bool:
     """Return whether the last command that has trained in this machine's folder has failed, or was interrupted."""
-    own = folder()
-    return own is not None and (own / UNFINISHED).exists()
+    return _has_mark(UNFINISHED)
 
 
 def count_trial() -> int:
@@ -134,6 +133,17 @@ def joined() -> None:
             progress.stage = "training"
     if (own := folder()) is not None:
         (own / "joined").touch()
+        (own / f"admitted-{progress.fits}").write_text(os.environ.get(STARTED, ""))
+
+
+def restarts_admitted_fit() -> bool:
+    """Return whether the run has accepted the fit that is starting, in an earlier start under the same launcher."""
+    return _has_mark(f"admitted-{taken() + 1}", os.environ.get(STARTED))
+
+
+def _has_mark(name: str, content: str | None = "") -> bool:
+    own = folder()
+    return own is not None and (own / name).exists() and (own / name).read_text() == content
 
 
 def mark_first_steps(have_ended: bool) -> None:
@@ -148,8 +158,7 @@ def mark_first_steps(have_ended: bool) -> None:
 
 def has_lacked_memory() -> bool:
     """Return whether a command has run out of memory in this machine's folder."""
-    own = folder()
-    return own is not None and (own / LACKED_MEMORY).exists()
+    return _has_mark(LACKED_MEMORY)
 
 
 def finished() -> None:

@@ -55,8 +55,6 @@ class Freezing:
         self._fragments = 0
         """The number of fragments that the run had when the upload began."""
         self._disagreements: Counter[FlatFragment] = Counter()
-        self.disagreement = ""
-        """Names a weight that only other sites train, once there is one."""
 
     @property
     def waiting(self) -> Collection[str]:
@@ -113,7 +111,7 @@ class Freezing:
             await asyncio.shield(self._upload)
 
     def compare(self, still: Collection[int], record: Record, fragments: Sequence[FlatFragment]) -> None:
-        """Warn once if other sites keep training a weight that this one has offered as ``still``."""
+        """Warn if other sites keep training a weight that this one has offered as ``still``."""
         names = added.names_at(set(still).difference(record.still), fragments)
         if record.counted:
             self.trained_elsewhere |= self.idle.keys() & names
@@ -122,12 +120,11 @@ class Freezing:
             self._disagreements.pop(fragments[0], None)
             return
         self._disagreements[fragments[0]] += 1
-        if self._disagreements[fragments[0]] >= DISAGREEMENTS and not self.disagreement:
-            self.disagreement = (
+        if self._disagreements[fragments[0]] == DISAGREEMENTS:
+            self.member.client.warn(
                 f"{names[0]!r} is frozen here, but another machine trains it; late and slow machines skip steps, so freeze "
                 "and unfreeze by epoch, compare global_step with >=, or use `dopt host --machines N --lockstep`"
             )
-            self.member.client.warn(self.disagreement)
 
     def still(self, live: Mapping[FlatFragment, Tensor], anchors: Mapping[FlatFragment, Anchor]) -> tuple[int, ...]:
         """Return the positions, among the tensors of a round, of the frozen and idle ones with no change left to send."""

@@ -6,6 +6,7 @@ import json
 import math
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -79,16 +80,11 @@ def read_model(
             client, run = await connect(str(copy))
         else:
             client, run = await connect(url, options)
-        try:
+        async with client.store:
             return await model_in(client, run, start, step) | {"away": away}
-        finally:
-            await client.store.close()
 
-    background = EventLoopThread()  # notebooks have a running event loop already
-    try:
+    with closing(EventLoopThread()) as background:  # notebooks have a running event loop already
         return background.run(read())
-    finally:
-        background.close()
 
 
 async def model_in(

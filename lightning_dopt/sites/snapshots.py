@@ -240,9 +240,8 @@ async def downloaded(
     """:func:`download`, for the time of a block."""
     with ExitStack() as stack:
         files = await download(client, index, known, only)
-        for file in files:
-            if file is not None:
-                stack.enter_context(file)
+        for file in filter(None, files):
+            stack.enter_context(file)
         yield files
 
 
@@ -298,11 +297,10 @@ async def _read_dictionaries(client: Client, index: str, numbers: Collection[int
     """Return the union of the dictionaries in some blobs."""
     found: dict[str, Any] = {}
     async with downloaded(client, index, only=numbers) as files:
-        for file in files:
-            if file is not None:
-                file.seek(0)
-                found |= await asyncio.to_thread(trees.unpack, file.read())
-                file.close()
+        for file in filter(None, files):
+            file.seek(0)
+            found |= await asyncio.to_thread(trees.unpack, file.read())
+            file.close()
     return found
 
 

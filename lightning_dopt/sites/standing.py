@@ -14,6 +14,8 @@ from .results import Result
 
 MISSES = 3
 """Offers in a row that are not counted before a site is told."""
+SETTLED = 2
+"""Counted offers after which another site with this one's name is the newcomer."""
 RESETS = 64
 """Resets, without a change that counts between them, after which a site leaves: the run would count steps that it lacks."""
 
@@ -50,7 +52,7 @@ class Standing:
         self._misses_in_a_row = 0
         self._excesses: Counter[int] = Counter()
         self._twins = 0
-        """Counted offers that another start with this site's name has made since this one's first."""
+        """Counted offers that another start with this site's name has made since this one's first, unless it came later."""
         self._first: Offer | None = None
 
     def offered(self, offer: Offer) -> None:
@@ -108,7 +110,7 @@ class Standing:
         """Count what a round has done with this site's offers, and warn of any offer that it has left out.
 
         Raises:
-            ValueError: another running site has the same name.
+            ValueError: another running site has the same name, and this one is not the earlier of the two.
         """
         record = result.record
         first = self._first
@@ -116,6 +118,7 @@ class Standing:
             return
         if record.counted:
             self.resets = 0
+        may_be_later = self._twins > 0 or self.counted <= SETTLED
         for offer in record.offers:
             own = offer.site == first.site
             change = "its change" if own else f"the change of machine {offer.name}"
@@ -128,7 +131,7 @@ class Standing:
                 self._excesses.pop(offer.number, None)
             if own and offer.step in self._open:
                 self._close(offer.step, counted=bool(offer.weight), late=offer.step < record.step)
-            elif not own and offer.number == first.number and offer.weight and offer.step > first.step:
+            elif may_be_later and not own and offer.number == first.number and offer.weight and offer.step > first.step:
                 self._twins += 1
         # A late offer counts only in the next round of its fragment.
         for step in [step for step in self._open if step <= result.round.earlier]:

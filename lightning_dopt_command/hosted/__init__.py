@@ -16,6 +16,7 @@ Besides locks and notes for the next start, the folder of a machine has these en
 | entry | holds |
 |---|---|
 | ``machine.json`` | the machine's name, and its invitation or bucket |
+| ``seed`` | the run's seed for a script without one |
 | ``own/`` | its own copy of the model, saved at the end and at most once a minute before |
 | ``restart/`` | the checkpoint for a restart, which ``DOPT_SECRET`` does not encrypt |
 | ``runs/0002/`` and so on | ``own/`` and ``restart/`` of later fits |

@@ -19,7 +19,7 @@ _LONGEST_PAUSE = 0.25
 
 
 class Child(Tree):
-    """The running command, as a context manager.
+    """The running command, until it is closed.
 
     Args:
         command: Its words.
@@ -35,12 +35,6 @@ class Child(Tree):
             super().__init__([program(command[0]) or command[0], *command[1:]], environment, folder.path, folder.lock)
         except OSError as error:
             raise as_refusal(OSError(f"cannot run {command[0]}: {error.strerror}")) from error
-
-    def __enter__(self) -> Child:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     async def ends(self) -> int:
         """Wait for the first process, and return its exit status."""

@@ -41,7 +41,7 @@ def take_other_name(uplink: Uplink, folder: Folder, say: Callable[[str], None]) 
         ValueError: the user has chosen the name.
     """
     taken = folder.name
-    if folder.has_given_name:
+    if folder.given_name is not None:
         raise RefusalError(f"--name {taken}: another machine of the run has this name; choose a different one")
     folder.become_new_machine()
     uplink.name = folder.name

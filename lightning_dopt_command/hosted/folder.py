@@ -5,6 +5,8 @@
     lock            held by the running ``dopt host`` or ``dopt join``
     machine.json    this machine's name, and how it reaches the run
     joined          touched by the training process once it has joined the run
+    admitted-<n>    names the launch in which the run has accepted the n-th fit
+    seed            see :mod:`lightning_dopt_command.store.seeds`
     progress.json   the number of fits that the command has had, and the stage of the last
     unfinished      left by a command that has trained, and has then failed or was interrupted
     logs            names the folder with the logs of ``dopt fit``
@@ -60,7 +62,8 @@ class Folder:
         self.typed = path
         self.path = path.expanduser().absolute()
         self.joined = self.path / "joined"
-        self._given_name = name
+        self.given_name = name
+        """The name that the user has chosen, if any."""
 
     def __enter__(self) -> Folder:
         try:
@@ -74,7 +77,9 @@ class Folder:
             undo.callback(os.close, self.lock)
             self._take_lock()
             held.remove(self.path / layout.LAUNCHER)  # a killed launcher leaves it
-            self.name = self._given_name or self._earlier_name() or _new_name()
+            self.earlier = places.MachineFile.read(self.path)
+            """The machine of the last launch in this folder."""
+            self.name = self.given_name or (self.earlier.name if self.earlier else _new_name())
             undo.pop_all()
         return self
 
@@ -85,11 +90,6 @@ class Folder:
     def starting_name(self) -> str:
         """The name under which a host lists this machine's launcher, which is there also before and between fits."""
         return self.name[: _LONGEST_NAME - len(STARTING)] + STARTING
-
-    @property
-    def has_given_name(self) -> bool:
-        """Whether the user has chosen the name."""
-        return self._given_name is not None
 
     def become_new_machine(self) -> None:
         """Take a new name, and set aside the state of the machine with the old one, so that no work counts twice."""
@@ -133,17 +133,15 @@ class Folder:
 
     def _take_lock(self) -> None:
         deadline = time.monotonic() + _LOCK_SECONDS
-        while not files.lock(self.lock):
-            if time.monotonic() > deadline:
-                problem = f"--dir {self.typed} is in use by another `dopt host` or `dopt join`"
-                raise as_refusal(OSError(f"{problem}: stop that one, or use a different --dir"))
-            time.sleep(0.05)
-
-    def _earlier_name(self) -> str | None:
-        machine = places.MachineFile.read(self.path)
-        if machine is None:
-            return None
-        return machine.name
+        try:
+            while not (is_locked := files.lock(self.lock)) and time.monotonic() <= deadline:
+                time.sleep(0.05)
+        except OSError as error:  # without locks, a second launcher or `dopt rewind` could damage the run
+            problem = f"--dir {self.typed} cannot be locked ({error.strerror})"
+            raise as_refusal(OSError(f"{problem}; use a folder on a local disk")) from error
+        if not is_locked:
+            problem = f"--dir {self.typed} is in use by another `dopt host` or `dopt join`"
+            raise as_refusal(OSError(f"{problem}: stop that one, or use a different --dir"))
 
 
 def _new_name() -> str:

@@ -23,10 +23,9 @@ def withdraw(folder: Folder) -> None:
 
 async def announce(place: places.RunPlace, fits: int) -> None:
     """Say that the host's command has ended after so many fits."""
-    store = place.open()
-    with suppress(OSError):  # a full disk must not hide the command's status
-        await store.put(KEY, b"%d" % fits)
-    await store.close()
+    async with place.open() as store:
+        with suppress(OSError):  # a full disk must not hide the command's status
+            await store.put(KEY, b"%d" % fits)
 
 
 async def follow(presence: stores.Store, folder: Folder, launcher: Launcher) -> None:

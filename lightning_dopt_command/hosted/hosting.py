@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 
 from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.hosted import addresses, findings, host_end
@@ -15,7 +16,7 @@ from lightning_dopt_command.relay import layout, messages
 from lightning_dopt_command.relay.roster import Roster
 from lightning_dopt_command.relay.switchboard import Switchboard
 from lightning_dopt_command.relay.tasks import is_set_within
-from lightning_dopt_command.store import log, places
+from lightning_dopt_command.store import log, places, seeds
 from lightning_dopt_command.store.host import false_start, needs, repair, server
 from lightning_dopt_command.system import held, terminal
 
@@ -54,7 +55,9 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
         held.remove(folder.path / MACHINES)
     host_end.withdraw(folder)
     roster = Roster(folder.path / layout.MACHINES, options.machines, folder.name if options.command else "")
-    switchboard = Switchboard(roster, folder.name, launcher.word, options.lockstep)
+    if not any((folder.path / name).exists() for name in (seeds.FILE, places.MACHINE)):
+        seeds.write(folder.path, seeds.derived_from(secrets.token_hex()))
+    switchboard = Switchboard(roster, folder.name, launcher.word, options.lockstep, seeds.read(folder.path))
     routes = {("GET", messages.PATH): switchboard.answer}
     service = server.Host(folder.path, options.port, options.bind, name=folder.name, routes=routes)
     service.start()

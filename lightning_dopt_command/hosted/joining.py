@@ -15,7 +15,7 @@ from lightning_dopt_command.hosted.folder import Folder
 from lightning_dopt_command.hosted.launcher import Launcher
 from lightning_dopt_command.hosted.options import JoinOptions
 from lightning_dopt_command.relay.uplink import Uplink
-from lightning_dopt_command.store import log, places, stores
+from lightning_dopt_command.store import log, places, seeds, stores
 from lightning_dopt_command.store.host import invitation
 from lightning_dopt_command.system import terminal
 
@@ -62,6 +62,8 @@ async def join(place: places.RunPlace, folder: Folder, launcher: Launcher) -> in
         RefusedError: the host has another certificate, or does not accept the invitation.
     """
     if place.invitation is None:
+        if folder.earlier is None or folder.earlier.store != place.url:
+            seeds.write(folder.path, seeds.derived_from(place.url.rstrip("/")))
         folder.remember(place, hosts=False)
         return await launcher.train(place)
     async with launcher.connected(place) as uplink:
@@ -97,17 +99,15 @@ async def _train(place: places.RunPlace, folder: Folder, launcher: Launcher, is_
 
 async def _enter(place: places.RunPlace, uplink: Uplink, folder: Folder, launcher: Launcher) -> bool:
     """Return true when the host has accepted this machine's name and release, or false to begin without the host."""
-    store = place.open()
-    try:
+    async with place.open() as store:
         while await _await_host(store, folder, launcher, may_give_up=_has_own_copy(place, folder)):
             if launcher.has_taken_name:
                 door.take_other_name(uplink, folder, launcher.say)
             if uplink.is_connected or uplink.has_old_host:
                 door.check_release(uplink)
+                seeds.write(folder.path, uplink.view.seed)
                 return True
             await asyncio.sleep(TICK)
-    finally:
-        await store.close()
     return False
 
 
@@ -154,7 +154,6 @@ async def _problem(store: stores.Store) -> str | None:
 
 async def _say_goodbye(place: places.RunPlace, name: str) -> None:
     """Tell the host that it need not wait for this machine, however the command has ended."""
-    store = place.open(name=name)
-    with suppress(asyncio.TimeoutError, OSError):  # then the host stops waiting by itself
-        await asyncio.wait_for(store.get(log.RUN), GOODBYE_SECONDS)
-    await store.close()
+    async with place.open(name=name) as store:
+        with suppress(asyncio.TimeoutError, OSError):  # then the host stops waiting by itself
+            await asyncio.wait_for(store.get(log.RUN), GOODBYE_SECONDS)

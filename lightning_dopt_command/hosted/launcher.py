@@ -8,7 +8,7 @@ import secrets
 import signal
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
 
 from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.hosted.child import Child
@@ -20,7 +20,7 @@ from lightning_dopt_command.hosted.steps import Hang, Restarts
 from lightning_dopt_command.relay.tasks import Tasks
 from lightning_dopt_command.relay.uplink import Uplink
 from lightning_dopt_command.run import python_path
-from lightning_dopt_command.store import latest, places
+from lightning_dopt_command.store import latest, places, seeds
 from lightning_dopt_command.store.host import invitation
 from lightning_dopt_command.system import power, signals, tree
 
@@ -31,8 +31,6 @@ JOIN_SECONDS = 300.0
 """Time after which the user is told that the command has not joined the run. It may still be loading."""
 HUNG_SECONDS = 120.0
 """Time without a step after which a host that has finished no longer waits for a command that hangs."""
-SEED = 29_600_417
-"""The seed of a command until it trains, so that all machines split their data alike. It is unlikely to be a script's own."""
 _LOOK_SECONDS = 0.5
 _STOPPED = (128 + signal.SIGINT, 128 + signal.SIGTERM)
 """Exit statuses of a command that was asked to end."""
@@ -111,7 +109,8 @@ class Launcher:
             self._folder.begin_command()
             if self._ranks is not None:
                 self._ranks.begin_command()
-            status = await self._run(self._environment(place))
+            seed = seeds.read(self._folder.path)
+            status = await self._run(self._environment(place) | {seeds.VARIABLE: str(seed), "_DOPT_SEEDED": ""})
             if self._has_given_up:
                 status = 1
             self._folder.end_command(status)
@@ -119,7 +118,7 @@ class Launcher:
                 await self._ranks.end_command(status, self.stopped)
             if self.stopped.is_set() or self.has_taken_name:
                 return status
-            if not self._starts_again(status):
+            if seed == seeds.read(self._folder.path) and not self._starts_again(status):
                 return status if self._folder.joined.exists() else status or 1
         return self.signal_status
 
@@ -196,7 +195,6 @@ class Launcher:
             environment["DOPT_WEIGHT"] = self._options.weight
         if self.is_lockstep or (self._uplink is not None and self._uplink.view.is_lockstep):
             environment["DOPT_LOCKSTEP"] = "1"
-        environment.update(_DOPT_SEED=str(SEED), _DOPT_SEEDED="")
         environment.setdefault("PYTHONHASHSEED", "0")  # a script may split a set of names
         environment["PYTHONPATH"] = python_path(environment)
         environment.pop(invitation.VARIABLE, None)
@@ -205,7 +203,7 @@ class Launcher:
         return environment
 
     async def _run(self, environment: dict[str, str]) -> int:
-        with Child(self._options.command, environment, self._folder) as child:
+        with closing(Child(self._options.command, environment, self._folder)) as child:
             self._child = child
             reminder = asyncio.get_running_loop().call_later(JOIN_SECONDS, self._say_if_not_joined)
             watches = Tasks()

@@ -83,7 +83,7 @@ class _LauncherParser(RefusingParser):
         self.add_argument("--restarts", type=int, default=3, metavar="N", help=restarts)
         hung = "kill and restart a command that has hung for so long (default: only say that it hangs)"
         self.add_argument("--kill_hung", type=float, metavar="MINUTES", help=hung)
-        changes = "train although the script differs from the run's, or the self-check would stop it"
+        changes = "train although the script differs from the run's, or the self-check would turn it away"
         self.add_argument("--allow_changes", action="store_true", help=changes)
         local = "let fits with one of Lightning's own strategies train on this machine alone"
         self.add_argument("--local_fits", action="store_true", help=local)

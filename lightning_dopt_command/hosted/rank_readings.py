@@ -59,7 +59,7 @@ class RankReadings:
 
     async def keep_writing(self) -> None:
         """Write the readings, and look for a request to stop. What fails is tried again."""
-        try:
+        async with self._store:
             await self._has_news.wait()
             while True:
                 self._has_news.clear()
@@ -67,8 +67,6 @@ class RankReadings:
                     await self._write()
                 await self.look_for_stop()
                 await is_set_within(self._has_news, 1.0)
-        finally:
-            await self._store.close()
 
     async def look_for_stop(self) -> None:
         """Bring :attr:`is_stopped` up to date, if the host answers."""

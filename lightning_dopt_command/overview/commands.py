@@ -108,9 +108,7 @@ async def _stop(given: argparse.Namespace) -> str:
     finally:
         await ranked.close()
     client, _ = await status.connect(address, credentials.parse_options(given.store_options))
-    try:
+    async with client.store:
         if given.undo:
             return await stopping.undo(client)
         return await stopping.request(client)
-    finally:
-        await client.store.close()

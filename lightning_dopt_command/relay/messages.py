@@ -69,6 +69,8 @@ class View:
     """Whether the host's own command has ended for good, so that no further attempt can begin."""
     is_lockstep: bool = False
     """Whether ``slow_link`` has fixed ranks too."""
+    seed: int = 0
+    """See :mod:`lightning_dopt_command.store.seeds`."""
 
     def ended(self, how: str) -> list[str]:
         """Return the machines with commands that have ended in this way."""

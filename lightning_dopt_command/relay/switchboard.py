@@ -39,7 +39,8 @@ class _Line:
 class Switchboard:
     """Answers :data:`.messages.PATH`, in the host's thread. ``name`` and ``launch`` are those of its own launcher."""
 
-    def __init__(self, roster: Roster, name: str, launch: str, is_lockstep: bool = False) -> None:
+    def __init__(self, roster: Roster, name: str, launch: str, is_lockstep: bool = False, seed: int = 0) -> None:
+        self._seed = seed
         self._is_lockstep = is_lockstep
         self._own_name = name
         self._own_launch = launch
@@ -142,7 +143,7 @@ class Switchboard:
         line.has_news.set()
 
     def _present_view(self) -> messages.View:
-        return replace(self._roster.view(), is_lockstep=self._is_lockstep)
+        return replace(self._roster.view(), is_lockstep=self._is_lockstep, seed=self._seed)
 
     def _publish(self) -> None:
         view = self._present_view()

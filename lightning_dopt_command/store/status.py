@@ -150,17 +150,15 @@ async def connect(
 async def why_away(url: str, options: Mapping[str, Any] | None) -> str:
     """Ask the store of a run once, and return why it does not have the run; nothing if it does."""
     place = locate(url)
-    store = place.open(options)
-    try:
-        if await store.get(MODEL) is None:
-            return f"{store.url} has no model"
-    except OSError as error:
-        if place.invitation is None or isinstance(error, RefusedError):
-            return str(error)
-        # This machine has reached the host before, so advice about ports would mislead.
-        return f"{store.url} has shut down or is unreachable"
-    finally:
-        await store.close()
+    async with place.open(options) as store:
+        try:
+            if await store.get(MODEL) is None:
+                return f"{store.url} has no model"
+        except OSError as error:
+            if place.invitation is None or isinstance(error, RefusedError):
+                return str(error)
+            # This machine has reached the host before, so advice about ports would mislead.
+            return f"{store.url} has shut down or is unreachable"
     return ""
 
 

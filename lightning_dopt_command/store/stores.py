@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
 import errno
 import os
 import re
+import sys
+import threading
 import time
 import urllib.error
 import urllib.request
@@ -33,10 +36,11 @@ STALL = 60.0
 SLOW_UPLOAD = 16 << 10
 """Bytes per second that an upload to a bucket is expected to reach, until a slower one has shown otherwise."""
 _NEVER = timedelta(days=365)  # obstore has no value that turns a timeout off
-_DENIED = re.compile(r"AccessDenied|ExpiredToken|InvalidToken|TokenRefreshRequired|AuthorizationHeaderMalformed")
-"""Codes of wrong keys that come with another status than 401 or 403."""
-_REDIRECTED = re.compile(r"performing \w+ (https?://\S+) .*redirect without LOCATION")
-"""How ``obstore`` reports S3's answer for a bucket in another region, with the address of the request."""
+_REFUSED = re.compile(r"status code: (?!408|409|412|425|429|499)4\d\d(?!.*<Code>RequestTimeout<)", re.DOTALL)
+"""How ``obstore`` reports an answer from 400 to 499, except those that mean "try again"."""
+_REDIRECTED = re.compile(r"performing \w+ (https?://\S+) .*(redirect without LOCATION|LocationConstraint)", re.DOTALL)
+"""How it reports S3's answers for a bucket in another region, with the address of the request."""
+_EXIT_SECONDS = 2.0
 
 
 class RefusedError(OSError, Refusal):
@@ -116,6 +120,12 @@ class Store(ABC):
     async def close(self) -> None:
         """Release connections."""
         return
+
+    async def __aenter__(self) -> Store:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
 
 def check_url(url: object, owner: str) -> str:
@@ -419,7 +429,7 @@ class BucketStore(Store):
                 region = self._region(redirected[1])
                 raise RefusedError(f"{self.url}: the bucket is in another region; set AWS_REGION={region}") from error
             denied = isinstance(error, errors.PermissionDeniedError | errors.UnauthenticatedError)
-            if not (denied or _DENIED.search(str(error))):
+            if not (denied or _REFUSED.search(str(error))):
                 raise as_refusal(OSError(_line(error))) from error
             if self._from_profile and time.monotonic() - self._connected > 1.0:  # a tool may have written new keys
                 with contextlib.suppress(ValueError):
@@ -442,6 +452,17 @@ class BucketStore(Store):
         except OSError:
             pass
         return unknown
+
+
+@atexit.register
+def _let_threads_leave() -> None:
+    """Wait for the threads of ``obstore`` that have delivered a result. One that is still in Python at its end aborts it."""
+    deadline = time.monotonic() + _EXIT_SECONDS
+    own = {thread.ident for thread in threading.enumerate() if not isinstance(thread, threading._DummyThread)}
+    while BucketStore._process is not None and time.monotonic() < deadline:
+        time.sleep(0.02)  # comes first, since a thread that waits for the interpreter's lock has no frame yet
+        if own.issuperset(sys._current_frames()):
+            return
 
 
 def _line(error: BaseException) -> str:

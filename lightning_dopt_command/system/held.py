@@ -48,6 +48,11 @@ def remove_folder(path: Name) -> None:
     _patiently(lambda: shutil.rmtree(path))
 
 
+def remove_any(path: Path) -> None:
+    """Delete a file or a folder."""
+    (remove_folder if path.is_dir() else remove)(path)
+
+
 def _patiently(action: Callable[[], object]) -> None:
     began = time.monotonic()
     while True:

@@ -1,12 +1,16 @@
 """The launchers give a script without a seed the same random numbers on all machines, until it trains."""
 
 import json
+import random
+import re
 import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support.hosted_commands import ROOT
+from lightning_dopt_command.store import log
+from lightning_dopt_command.store.client import Checksum
+from tests.support.hosted_commands import ROOT, python, until
 from tests.support.hosted_commands import machines as machines
 
 SCRIPT = """
@@ -61,3 +65,77 @@ def test_machines_split_alike_and_then_draw_by_themselves(machines, monkeypatch)
 def test_a_seed_of_the_script_stays(machines):
     host = machines.host("--", sys.executable, "-c", OWN_SEED)
     host.says("drawn 0.23796462709189137")
+
+
+DRAWS = python("import random; print('drawn', random.random(), flush=True); until('end')")
+OF_EARLIER_RELEASES = f"drawn {random.Random(29_600_417).random()}\n"
+
+
+def drawn(started):
+    until(lambda: re.search("drawn .*\n", started.said))
+    return re.search("drawn .*\n", started.said)[0]
+
+
+def ended(*started):
+    for each in started:
+        each.process.terminate()
+        each.status()
+
+
+@pytest.mark.slow
+def test_each_run_has_its_own_seed_which_outlasts_its_invitation_and_its_host(machines):
+    host = machines.host(*DRAWS)
+    guest = machines.join("a/invitation", *DRAWS)
+    first = drawn(host)
+    assert drawn(guest) == first != OF_EARLIER_RELEASES
+    ended(guest, host)
+    Path("a/identity.pem").unlink()
+    for folder in "abc":
+        host = machines.host(*DRAWS, folder=folder)
+        assert (drawn(host) == first) == (folder != "c")
+        ended(host)
+
+
+@pytest.mark.slow
+def test_a_host_of_an_earlier_release_keeps_its_seed_and_gives_it_to_a_new_machine(machines):
+    ended(machines.host(*DRAWS))
+    Path("a/seed").unlink()
+    host = machines.host(*DRAWS)
+    assert drawn(host) == drawn(machines.join("a/invitation", *DRAWS)) == OF_EARLIER_RELEASES
+
+
+@pytest.mark.slow
+def test_runs_without_a_host_have_their_own_seeds_too(machines):
+    def start(run, folder):
+        Path(run).mkdir(exist_ok=True)
+        started = machines.start("join", run, "--dir", folder, *DRAWS)
+        line = drawn(started)
+        ended(started)
+        return line
+
+    assert start("one", "a") == start("one", "b") != start("other", "a")
+
+
+TRAINS = """
+import random, sys
+print("drawn", random.random(), flush=True)
+from tests.support.trainer_tools import Regressor, regression, trainer
+trainer("slow_link", 1, max_steps=int(sys.argv[1])).fit(Regressor(), regression())
+"""
+
+
+@pytest.mark.slow
+def test_a_new_machine_starts_again_with_the_seed_of_a_stored_run(machines):
+    def train(folder, steps):
+        command = ["--", sys.executable, "-c", TRAINS, steps]
+        started = machines.start("join", "run", "--dir", folder, *command, variables={"PYTHONPATH": str(ROOT)})
+        assert started.status(300) == 0, started.said
+        return re.findall("drawn .*\n", started.said)
+
+    Path("run").mkdir()
+    (own,) = train("a", 4)
+    stored = Path("run", log.RUN)
+    manifest = json.loads(Checksum().unwrap(log.RUN, stored.read_bytes()))
+    del manifest["manifest"]["seed"]
+    stored.write_bytes(Checksum().wrap(log.RUN, json.dumps(manifest).encode()))
+    assert train("b", 8) == [own, OF_EARLIER_RELEASES]

@@ -420,3 +420,14 @@ def test_names_that_differ_only_in_case_are_one_name(machines):
     guest = machines.join("a/invitation", "--name", "Lab", *python("join()"))
     assert guest.status() == 2
     assert "--name Lab: another machine of the run has this name" in guest.said
+
+
+@pytest.mark.slow
+def test_a_disk_without_locks_is_refused_in_one_line(machines):
+    setting = (
+        "import errno, fcntl\ndef flock(*_):\n  raise OSError(errno.ENOLCK, 'No locks available')\nfcntl.flock = flock"
+    )
+    host = machines.start("host", "--dir", "a", "--bind", "127.0.0.1", "--port", machines.port, setting=setting)
+    assert host.status() == 2
+    (line,) = host.said.splitlines()
+    assert "--dir a cannot be locked" in line

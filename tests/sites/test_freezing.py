@@ -177,7 +177,7 @@ def test_a_network_that_is_frozen_between_its_steps_is_averaged(tmp_path, frozen
     assert states[0]["critic"].min() > 0.1
 
 
-def test_a_machine_that_has_missed_the_step_of_unfreezing_stops(tmp_path):
+def test_a_machine_that_has_missed_the_step_of_unfreezing_is_told_so(tmp_path):
     class AtOneStep(Phases):
         def on_train_batch_start(self, *_):
             if self.global_step == 2:
@@ -186,7 +186,6 @@ def test_a_machine_that_has_missed_the_step_of_unfreezing_stops(tmp_path):
     def script(machine):
         machine.trainer(max_steps=72).fit(AtOneStep(machine.number), loader())
 
-    host, late = hosted(script, tmp_path, late=16, check=False)
-    assert (host.status, late.status) == (0, 1)
-    assert "RefusalError: 'marks' is frozen here, but another machine trains it" in late.said
+    host, late = hosted(script, tmp_path, late=16)
+    assert "'marks' is frozen here, but another machine trains it" in late.said
     assert "is frozen here" not in host.said

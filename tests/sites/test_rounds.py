@@ -362,6 +362,21 @@ def test_two_running_sites_with_one_name_are_refused():
         run_virtually(story())
 
 
+def test_a_site_that_takes_the_name_of_a_running_one_does_not_end_it():
+    run = Run(DILOCO, 120)
+
+    async def late():
+        await asyncio.sleep(40)
+        return await run.site("a")
+
+    async def story():
+        return await asyncio.gather(run.site("a"), late(), return_exceptions=True)
+
+    first, second = run_virtually(story())
+    assert first.step == 120
+    assert "another running machine has this name" in str(second)
+
+
 @pytest.mark.slow
 def test_a_site_that_cannot_catch_up_is_refused():
     run = Run(DILOCO, 1e9)

@@ -296,11 +296,11 @@ def test_averages_of_each_machine_are_ranked_only_on_the_same_data(tmp_path, dat
         saved = torch.load(path, weights_only=False)
         return saved["epoch"], loss_of(saved["state_dict"], seeds=(0,)), score.item()
 
-    host, other = hosted(script, tmp_path, check=False)
-    assert (host.status, other.status) == (0, int(data_differ))
-    assert ("RefusalError: ModelCheckpoint" in other.said) == data_differ
+    host, other = hosted(script, tmp_path)
+    assert ("validation data of machine machine0 alone" in other.said) == data_differ
     epoch, loss, score = host.result
     assert (epoch, score) == (0, pytest.approx(loss))
+    assert other.result == host.result
 
 
 @pytest.mark.parametrize("dies", [False, True])
@@ -389,15 +389,20 @@ def has_predictions(folder, seed):
     return any(predictions in path.read_bytes() for path in folder.glob("objects/metrics/**/*") if path.is_file())
 
 
-@pytest.mark.parametrize("sanity_steps", [2, 0])
-def test_a_machine_that_would_send_predictions_is_refused(tmp_path, sanity_steps):
-    host, other = hosted(
-        lambda machine: with_exact_auroc(machine, num_sanity_val_steps=sanity_steps), tmp_path, check=False
-    )
+def test_a_newcomer_that_would_send_predictions_is_refused(tmp_path):
+    host, other = hosted(with_exact_auroc, tmp_path, check=False)
     assert (host.status, other.status) == (0, 1)
     assert "RefusalError: the metric 'auroc'" in other.said
-    assert len(other.batches) <= (1 if sanity_steps else 8)
+    assert len(other.batches) <= 1
     assert host.validations[-1].metrics["val_auroc"] == auroc_of(BinaryAUROC(), seeds=(1,))
+    assert not has_predictions(tmp_path, 1)
+    assert not has_predictions(tmp_path, 2)
+
+
+def test_machines_that_notice_it_later_keep_their_predictions_and_log_the_mean(tmp_path):
+    mean = (auroc_of(BinaryAUROC(), seeds=(1,)).expected + auroc_of(BinaryAUROC(), seeds=(2,)).expected) / 2
+    for outcome in hosted(lambda machine: with_exact_auroc(machine, num_sanity_val_steps=0), tmp_path):
+        assert outcome.validations[-1].metrics["val_auroc"] == pytest.approx(mean)
     assert not has_predictions(tmp_path, 1)
     assert not has_predictions(tmp_path, 2)
 

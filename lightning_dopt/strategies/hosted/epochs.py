@@ -21,7 +21,7 @@ from lightning_dopt.strategies.base.schedules import whole_steps
 from lightning_dopt.strategies.hosted import _private_epochs as private
 from lightning_dopt.strategies.hosted import lengths, limits
 from lightning_dopt.strategies.hosted.decisions import Decisions
-from lightning_dopt.strategies.hosted.missed_epochs import pass_epochs
+from lightning_dopt.strategies.hosted.missed_epochs import END, START, lacking_batches, pass_epochs
 from lightning_dopt.strategies.hosted.reading import PassCounter
 from lightning_dopt.strategies.hosted.step_schedulers import HostedSchedulers
 from lightning_dopt.strategies.machine import schedules
@@ -298,8 +298,14 @@ class HostedLoop(TrainerLoop):
             self._agree_on_epoch()
         if self._is_shared and not private.is_within_epoch(trainer):
             self._show_batches(done=0)
-        begin()
+        with self._guarding(START, has_missed):
+            begin()
         self._ends_epoch = False
+
+    def _guarding(self, hook: str, has_missed: bool = False) -> ExitStack:
+        """Return the context for a hook of an epoch. After a join or a restart, it lacks the batches before it."""
+        lacks_batches = has_missed or (self.step > 0 and not self._reading.has_begun)
+        return lacking_batches(self.trainer, hook, self._rounds.feature(WholeModel)) if lacks_batches else ExitStack()
 
     def _step_before_epoch(self) -> float:
         return self._calendar.forecast.step_at(self.trainer.current_epoch)
@@ -339,7 +345,7 @@ class HostedLoop(TrainerLoop):
             self._least_epochs = trainer.current_epoch + 1
         self._decided_at = int(min(self._last_step_of_epoch(), self.step))
         self._check_epoch()
-        with self._drawing_alike(1):
+        with self._drawing_alike(1), self._guarding(END):
             end()
 
     @contextmanager
@@ -402,7 +408,6 @@ class HostedLoop(TrainerLoop):
         self._schedulers.before_manual_batch()
         if not self._is_shared:
             return
-        self._schedulers.check_own_rate(self._calendar.last_step())
         batches = self._batches.current.ready
         self._ends_epoch = self._batches.is_last_batch = self._is_last_batch()
         if self._ends_epoch and self._reading.is_sized:
@@ -439,6 +444,7 @@ class HostedLoop(TrainerLoop):
             self._least_epochs = self._own_epochs()
             self._schedulers.position += self.step - self._step_before_batch
             return
+        self._schedulers.check_own_rate(self._last_step_with_this_machine)
         # With manual optimization the batch may have taken more steps than expected.
         if not trainer.lightning_module.automatic_optimization:
             self._ends_epoch |= self.step >= self._last_step_of_epoch()
@@ -451,6 +457,13 @@ class HostedLoop(TrainerLoop):
             self._reading.begin_pass()
 
     # ------------------------------------------------------------------ schedulers
+
+    def _last_step_with_this_machine(self) -> float:
+        """Return the run's last step. The calendar counts a newcomer only after its first sync, too late to turn it away."""
+        calendar, own, number = self._calendar, self.progress(), self._rounds.loaders.number
+        if own is not None and number not in calendar.readers:
+            calendar = calendar.following(calendar.step, {str(number): own}, patience=calendar.step, notice=None)
+        return calendar.last_step()
 
     def _schedule_position(self) -> float:
         own = self.progress()
@@ -545,6 +558,6 @@ class HostedLoop(TrainerLoop):
             private.validate(trainer)
         # The others have completed the last epochs while this machine was behind.
         if self._calendar.ended and self._calendar.epochs >= trainer.max_epochs > 0:
-            pass_epochs(trainer, trainer.max_epochs, self._rounds.feature(WholeModel), has_ended=True)
+            pass_epochs(trainer, trainer.max_epochs, self._rounds.feature(WholeModel))
             trainer.should_stop = False
         end()

@@ -2,57 +2,67 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
-from lightning_dopt.errors import Refusal, RefusalError
+from lightning_dopt._utils.patch import wrap_once
+from lightning_dopt.errors import Refusal
 from lightning_dopt.files.text import first_line
 from lightning_dopt.lightning import EarlyStopping, ProgressBar, rank_zero_warn
-from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
 from lightning_dopt.strategies.base.schedules import out_of_order
 from lightning_dopt.strategies.base.step_schedulers import schedulers_of
 from lightning_dopt.strategies.hosted import _private_epochs as private
 from lightning_dopt.strategies.machine.features.whole_model import WholeModel
 
+START, END = "on_train_epoch_start", "on_train_epoch_end"
 
-def pass_epochs(trainer: Any, until: int, model: WholeModel | None, has_ended: bool = False) -> None:
+
+def pass_epochs(trainer: Any, until: int, model: WholeModel | None) -> None:
     """Run the hooks and the schedulers of the epochs before ``until``, without batches or validations.
 
     Hooks may unfreeze layers or anneal a value. Callbacks that judge or show an epoch are left out.
-
-    Raises:
-        ValueError: ``on_train_epoch_end`` fails without batches, and the rest of it could have changed the training.
-            Once the run ``has_ended``, no step is left that it could change.
     """
-    judges = (EarlyStopping, ProgressBar, *map(type, trainer.checkpoint_callbacks))
-    owners = [callback for callback in trainer.callbacks if not isinstance(callback, judges)]
-    owners.append(trainer.lightning_module)
     for epoch in range(trainer.current_epoch, until):
         has_begun = private.is_within_epoch(trainer)
         if not has_begun:
-            for owner in owners:
-                private.call_hook(trainer, owner, "on_train_epoch_start")
+            with lacking_batches(trainer, START, model):
+                for owner in _owners(trainer):
+                    private.call_hook(trainer, owner, START)
         if model is not None:
             model.within_missed_epoch(epoch)
-        # Lightning steps these schedulers within the last batch.
-        if not (has_begun and trainer.is_last_batch):
-            with out_of_order(schedulers_of(trainer)):
+        with out_of_order(schedulers_of(trainer)), lacking_batches(trainer, END, model):
+            # Lightning steps these schedulers within the last batch.
+            if not (has_begun and trainer.is_last_batch):
                 trainer.fit_loop.epoch_loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
-        for owner in owners:
-            _end_epoch(trainer, owner, has_ended)
+            for owner in _owners(trainer):
+                private.call_hook(trainer, owner, END)
         private.start_at_epoch(trainer, epoch + 1)
 
 
-def _end_epoch(trainer: Any, owner: Any, has_ended: bool) -> None:
-    try:
-        with out_of_order(schedulers_of(trainer)):
-            private.call_hook(trainer, owner, "on_train_epoch_end")
-    except Exception as error:  # such a hook often averages over the epoch's batches
-        if isinstance(error, Refusal):
-            raise
-        failure = (
-            f"{type(owner).__name__}.on_train_epoch_end failed for an epoch that this machine has missed "
-            f"({type(error).__name__}: {first_line(error)}): let it handle an epoch without batches"
-        )
-        if not has_ended:
-            raise RefusalError(f"{failure}, and start this machine again. Otherwise, {LOCKSTEP}") from error
-        rank_zero_warn(f"{failure}. The run's model is complete")
+def lacking_batches(trainer: Any, name: str, model: WholeModel | None) -> ExitStack:
+    """Within the block, a failure of this hook does not end the machine. It may average over batches that were missed."""
+
+    def call(owner: Any, hook: Callable[..., None], *args: Any) -> None:
+        try:
+            hook(*args)
+        except Exception as error:
+            if isinstance(error, Refusal):
+                raise
+            rank_zero_warn(
+                f"the rest of {type(owner).__name__}.{name} is left out, since it fails without the batches that this machine "
+                f"has missed ({type(error).__name__}: {first_line(error)})"
+            )
+            if model is not None:
+                model.unfreeze_as_run()
+
+    patches = ExitStack()
+    for owner in _owners(trainer):
+        patches.callback(wrap_once(owner, name, partial(call, owner)))
+    return patches
+
+
+def _owners(trainer: Any) -> list[Any]:
+    judges = (EarlyStopping, ProgressBar, *map(type, trainer.checkpoint_callbacks))
+    return [*(callback for callback in trainer.callbacks if not isinstance(callback, judges)), trainer.lightning_module]

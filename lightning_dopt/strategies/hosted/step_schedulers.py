@@ -75,7 +75,7 @@ class HostedSchedulers(StepSchedulers):
 
     # ------------------------------------------------------------------ steps
 
-    def check_own_rate(self, last_step: float) -> None:
+    def check_own_rate(self, find_last_step: Callable[[], float]) -> None:
         """Find a decay that the script computes itself from a length that is not the run's. A warm-up needs no length."""
         trainer = self._trainer
         told = self.told_length
@@ -85,6 +85,7 @@ class HostedSchedulers(StepSchedulers):
         rate = trainer.optimizers[0].param_groups[0].get("lr")
         self._last_rate = trainer.current_epoch, rate
         self._decays |= epoch == trainer.current_epoch and isinstance(rate, float) and rate < before
+        last_step = find_last_step()
         # Only further machines shorten a run. It also seems longer while one restarts, so the steps must show that.
         is_wrong = last_step < (1 - 2 * NEAR) * told < math.inf or trainer.global_step > (1 + 2 * NEAR) * told
         if self._decays and is_wrong:
@@ -92,6 +93,6 @@ class HostedSchedulers(StepSchedulers):
             self._find(
                 "schedule",
                 f"the script sets its learning rate itself, and has read estimated_stepping_batches={told:,.0f} before "
-                f"training, but the run has {last_step:,.0f} steps now, so that schedule will not reach its end with the run; "
+                f"training, but with all machines the run has {last_step:,.0f} steps, so that schedule will not end with it; "
                 f"read the value in each step; or {LOCKSTEP}",
             )

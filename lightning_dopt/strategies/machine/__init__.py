@@ -73,7 +73,10 @@ the hooks for data read. Otherwise its name must suggest a machine, as ``client_
 they are, texts as keyed hashes, and no paths. Attributes outside ``hparams`` are not compared.
 
 The machine that began the run is refused only for its ``hparams``, those of its data module, its optimizers' constants and its
-split. Its new script becomes the run's, so start it first.
+split. Its new script becomes the run's, so start it first. A launcher's restart of a fit that has joined only warns.
+
+A script without a seed gets that of its run. A machine that is new at a bucket or a shared folder derives it from the address,
+and starts its command once more if the run has another.
 
 Frozen weights, buffers and moving averages
 -------------------------------------------

@@ -40,8 +40,7 @@ class OwnScript:
         settings = script.describe(loop.module, loop.optimizers, _private.datamodule_of(loop.module), key)
         settings |= door.describe(loop, key)
         settings["rates"] = {"learning rate": " and ".join(map(str, self._rates))}
-        start = {"machine": site.options.name, "launch": os.environ.get(launcher.STARTED)}
-        return {**start, "settings": settings, "split": self._split.describe(key)}
+        return {"machine": site.options.name, "settings": settings, "split": self._split.describe(key)}
 
     async def compare(self, site: Site, model: Mapping[str, Any], own: Mapping[str, Any]) -> None:
         """Compare a result of :meth:`describe` with the run's script, which the host or its first machine may replace.
@@ -77,11 +76,11 @@ def _refuse_or_warn(
     if run["machine"] == own["machine"]:
         line = f"the script has changed since the run began: {named}; for a new run, use {other_place(site)}"
         advice = f"to continue this one, {allow}"
-        is_refused &= launcher.is_launched() and run["launch"] != own["launch"]
+        is_refused &= launcher.is_launched()
     else:
         line = f"machine {own['machine']} runs a different script from {run['machine']}: {named}"
         advice = f"give all machines the same code and configuration, or {allow}"
-    if is_refused and not os.environ.get(launcher.ALLOW_CHANGES):
+    if is_refused and not (os.environ.get(launcher.ALLOW_CHANGES) or launcher.restarts_admitted_fit()):
         raise RefusalError(f"{line}; {advice}")
     rank_zero_warn(line)
 

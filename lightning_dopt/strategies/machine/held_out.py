@@ -13,16 +13,33 @@ from torch.utils.data import Subset
 
 from lightning_dopt.checkpoints._private_loops import training_loaders
 from lightning_dopt.checkpoints.resumable_loader import unwrapped
+from lightning_dopt.errors import RefusalError
+from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.machine.datasets import evidence_of, keyed_hash, spread
 from lightning_dopt.strategies.machine.samplers import twin_of
+from lightning_dopt_command.store import seeds
 
 _STORED = 1024
 """About so many rows stand for a larger part."""
 
 
+def require_seed_of_run(manifest: Mapping[str, Any]) -> None:
+    """Let the launcher start the command again, if the run has another seed. The command's first fit decides.
+
+    Raises:
+        ValueError: the command has drawn from another seed.
+    """
+    seed, folder = manifest.get("seed", seeds.UNSTORED), launcher.folder()
+    if folder and seed and seed != int(os.environ.get(seeds.VARIABLE, seed)) and not launcher.taken():
+        seeds.write(folder, seed)
+        raise RefusalError(
+            "the run has begun with another seed, so the launcher now starts the command again with that"
+        )
+
+
 def end_common_seed() -> bool:
     """Give a script without a seed random numbers of its own again, now that it has split its data. Return whether it was one."""
-    if str(torch.initial_seed()) != os.environ.get("_DOPT_SEED"):
+    if str(torch.initial_seed()) != os.environ.get(seeds.VARIABLE):
         return False
     torch.default_generator.seed()
     np.random.seed()

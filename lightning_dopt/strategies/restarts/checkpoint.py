@@ -116,6 +116,5 @@ class RestartCheckpoint(Callback):
         self._has_failed = False
         if self.trainer.local_rank == 0:
             with suppress(OSError):  # the next save reports a full disk
-                self.own_folder.mkdir(parents=True, exist_ok=True)
                 atomic.write(self.own_folder / ABOUT, json.dumps(about).encode())
         return True

@@ -147,7 +147,6 @@ class RanksRestart(RestartCheckpoint):
             self.best.begin_anew(trainer, "ranks")
         self.begin()
         if self._has_other_home and trainer.is_global_zero:
-            self._folder.mkdir(parents=True, exist_ok=True)
             atomic.write(self._folder / layout.HOME, os.path.relpath(self.path.parent, self._folder.resolve()).encode())
         if has_tuner(trainer):
             return

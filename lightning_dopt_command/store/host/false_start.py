@@ -22,10 +22,8 @@ def remove(folder: Path) -> bool:
         return False
     begin_history(folder / OBJECTS)
     for path in run.glob("[!.]*"):
-        if path.is_dir() and path.name not in _OF_THE_HOST:
-            held.remove_folder(path)
-        elif path.name not in _OF_THE_HOST:
-            held.remove(path)
+        if path.name not in _OF_THE_HOST:
+            held.remove_any(path)
     # These go last, so that an interruption leads to the same result.
     held.remove(run / log.RUN)
     held.remove(folder / progress.LACKED_MEMORY)

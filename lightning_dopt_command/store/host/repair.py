@@ -95,9 +95,5 @@ def _first_lost_round(run: Path, damaged: list[str]) -> int | None:
 def _remove_rounds(run: Path, first: int) -> None:
     for kind in _OF_A_ROUND:
         for path in sorted(run.glob(f"{kind}/*"), reverse=True):
-            if (log.step_of(path.name) or 0) < first:
-                continue
-            if path.is_dir():
-                held.remove_folder(path)
-            else:
-                held.remove(path)
+            if (log.step_of(path.name) or 0) >= first:
+                held.remove_any(path)

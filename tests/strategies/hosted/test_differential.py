@@ -37,7 +37,7 @@ def weight_of_second_machine(folder):
 @pytest.mark.parametrize("seed", drawn_seeds(6))
 def test_a_drawn_script_means_what_it_means_under_ddp(tmp_path, seed, monkeypatch):
     script = Script.drawn(seed)
-    if script.schedule == "by hand":  # a machine stops if this does not fit the run
+    if script.schedule == "by hand":  # a newcomer is turned away if this does not fit the run
         monkeypatch.setenv("DOPT_ALLOW_CHANGES", "1")
     print(script)
     expected = [outcome.result for outcome in ddp(script, tmp_path / "ddp")]

@@ -118,6 +118,11 @@ def test_other_code_is_refused_unless_it_only_loads_data_or_the_host_has_it_too(
     assert "the code of Own differs" in stale.said
 
 
+def test_a_restart_is_not_refused_after_its_first_start_has_passed(tmp_path):
+    _, other = hosted(lambda machine: fit(machine, steps=24, num_steps=1 + machine.start), tmp_path, crash_at=10)
+    assert "warning: machine machine1 runs a different script" in other.said
+
+
 def test_a_difference_on_purpose_is_allowed(tmp_path, monkeypatch):
     monkeypatch.setenv("DOPT_ALLOW_CHANGES", "1")
     _, other = hosted(lambda machine: fit(machine, num_steps=1 + machine.number), tmp_path)

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import re
 from functools import partial
 
 import pytest
@@ -60,13 +59,6 @@ def checked(folder, script, **options):
     return status
 
 
-def stopped(folder, script, cause, **options):
-    """Return whether a machine has stopped for this cause, and the run has kept the steps so far."""
-    outcomes = hosted(script, folder, check=False, **options)
-    assert json.loads(command("status", [str(folder / "objects"), "--json"]))["step"] > 0
-    return any(outcome.status == 1 and re.search(f"RefusalError: .*{cause}", outcome.said) for outcome in outcomes)
-
-
 @slow
 def test_a_plain_script_passes(tmp_path):
     status = checked(tmp_path, Script(schedule="linear"))
@@ -114,20 +106,15 @@ def test_equal_batches_are_found(tmp_path, train, found):
 
 
 @slow
-@pytest.mark.parametrize("is_allowed", [False, True])
-def test_training_on_another_machines_validation_samples_stops(tmp_path, is_allowed, monkeypatch):
+def test_training_on_another_machines_validation_samples_is_found(tmp_path):
     def part(start, stop, number):
         """These are copies, so only their values tell where they are from."""
         listing = torch.randperm(192, generator=torch.Generator().manual_seed(number))
         return data.DataLoader(data.TensorDataset(*rows()[listing[start:stop]]), 16)
 
     script = partial(fit, train=partial(part, 0, 144), val=partial(part, 144, 192))
-    if is_allowed:
-        monkeypatch.setenv("DOPT_ALLOW_CHANGES", "1")
-        status = checked(tmp_path, script)
-        assert (status["findings"], status["leaked"]) == (["validation"], pytest.approx(0.75, abs=0.12))
-    else:
-        assert stopped(tmp_path, script, "of the validation samples")
+    status = checked(tmp_path, script)
+    assert (status["findings"], status["leaked"]) == (["validation"], pytest.approx(0.75, abs=0.12))
 
 
 @slow
@@ -167,15 +154,6 @@ def test_a_gather_in_training_names_the_flag_that_gives_all_ranks(tmp_path):
 
 
 @slow
-def test_a_gather_in_the_loss_stops(tmp_path):
-    class Gathering(Model):
-        def training_step(self, batch):
-            return super().training_step(batch) * self.all_gather(torch.ones(1)).sum()
-
-    assert stopped(tmp_path, partial(fit, module=Gathering), "all_gather.*--lockstep")
-
-
-@slow
 def test_a_gather_in_the_loss_does_not_stop_the_only_machine_after_its_restart(tmp_path):
     class Gathering(Model):
         def training_step(self, batch):
@@ -202,11 +180,6 @@ def test_a_warm_up_by_hand_does_not_stop_a_script_that_has_read_the_length(tmp_p
             self.optimizers().param_groups[0]["lr"] = 0.01 * (1 + self.global_step / 100)
 
     assert not checked(tmp_path, partial(fit, module=WarmsUp, max_epochs=4), late=8)["findings"]
-
-
-@slow
-def test_a_rate_by_hand_that_a_late_machine_spoils_stops(tmp_path):
-    assert stopped(tmp_path, Script(schedule="by hand"), "learning rate.*--lockstep", late=8)
 
 
 @slow

@@ -21,7 +21,8 @@ LEAK, FEWEST_LEAKED = 0.05, 3
 STALLED, LEARNED = 2 / 3, 1 / 3
 """Shares of a machine's first loss: its data were not learned if it ends above the one, and were if it ends below the other."""
 LOCKSTEP = "`dopt host --machines N --lockstep` gives a script the ranks of DDP"
-SAME_SPLIT = "call seed_everything before random_split, with the same seed and the same order of files on all machines"
+SAME_SPLIT = "give all machines the same validation data, or let them split equally ordered data with one seed"
+"""Advice for scripts and recipes alike."""
 _NAMED = 3
 
 
@@ -35,8 +36,6 @@ class Verdict:
     """The number of machines that train on this one's batches."""
     leaked: float | None = None
     """The largest share of another machine's validation samples that this one trains on."""
-    leak: str = ""
-    """The line that says so, which ends this machine's training."""
     learning_rate: float | None = None
     """See :attr:`Observations.learning_rate`."""
     unequal: int | None = None
@@ -175,11 +174,11 @@ class Judge:
         if len(leaked) >= FEWEST_LEAKED and len(leaked) / len(foreign) > LEAK + 2 * usual:
             share = len(leaked) / len(other.validation)
             self.verdict.leaked = max(self.verdict.leaked, share)
-            self.verdict.leak = (
+            self._find(
+                "validation",
                 f"machine {mine.name} trains on {share:.0%} of the validation samples of machine {other.name}, so the metrics "
-                f"look too good; {SAME_SPLIT}"
+                f"look too good; {SAME_SPLIT}",
             )
-            self._find("validation", self.verdict.leak)
 
     def _judge_losses(self, reports: Sequence[Report]) -> None:
         """Find data that the others have outvoted. With Adam a machine pulls no harder if its own loss is high."""

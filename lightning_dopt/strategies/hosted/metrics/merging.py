@@ -13,7 +13,6 @@ from torchmetrics import Metric
 
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.checkpoints.resumable_loader import unwrapped
-from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import CombinedLoader, LightningModule, rank_zero_info, rank_zero_warn
 from lightning_dopt.lightning._private import logs_batch
 from lightning_dopt.sites import trees
@@ -26,6 +25,10 @@ OF_THE_MACHINE = ("comm/", "consensus/", "merge/", "time/")
 """The package's own metrics, which describe a machine and not the validation data."""
 SENDS_SAMPLES = "dopt_sends_samples"
 """The attribute by which a user lets the samples in a metric's states leave the machine."""
+STAYS = (
+    "the metric {!r} keeps more than sums, such as predictions and labels, and the machines have different data; on all "
+    f"machines give it thresholds=200 if it takes them, or sync_on_compute=False, or set metric.{SENDS_SAMPLES} = True"
+)
 
 say_once = cache(rank_zero_info)
 
@@ -49,6 +52,8 @@ class MergedValidation:
         """This machine's own values, by the names under which Lightning reports a merged one."""
         self._local: set[str] = set()
         """The names of what covers this machine only."""
+        self._staying: set[int] = set()
+        """The metrics with states that do not leave this machine. The run logs the mean of their values."""
         self._exchange = exchange
         self._monitored = monitored(trainer)
         self._counts: Counter[str] = Counter()
@@ -114,7 +119,7 @@ class MergedValidation:
             tensor, weight = logged.sums()
             value = scalar(tensor)
             if isinstance(tensor, Tensor) and value is not None:
-                is_merged = logged.metric is not None and logged.is_synced
+                is_merged = logged.metric is not None and logged.is_synced and id(logged.metric) not in self._staying
                 own[logged.name] = sums.MERGED if is_merged else logged.reduction, value, weight
                 tensors[logged.name] = tensor
         own = sums.added(self._of_all_ranks(own))
@@ -164,9 +169,8 @@ class MergedValidation:
             return False
         name = name_of(self.trainer, metric)
         if must_stay(self.trainer, metric):
-            refuse_samples(name, self.others["first"])
-            self._local.add(name)
-            self._results.append(Merged(value=None, datasets=1, missing=[]))
+            self._staying.add(id(metric))
+            rank_zero_warn(f"Each machine computes its own value, and only their mean is logged: {STAYS.format(name)}")
             return False
         ranks = self._merge(f"{name} {sorted(states)}", self._of_all_ranks(states), _chained)
         sums.load_merged(metric, ranks)
@@ -188,16 +192,6 @@ def must_stay(trainer: Any, metric: Metric) -> bool:
     """Return whether the states of a metric may not or cannot leave this machine. Collective."""
     is_private = sums.holds_samples(metric) and not getattr(metric, SENDS_SAMPLES, False)
     return not trainer.strategy.reduce_boolean_decision(not is_private and trees.can_be_sent(sums.states_of(metric)))
-
-
-def refuse_samples(metric: str, machine: str | None) -> None:
-    """Refuse a metric that must stay, if an earlier machine has other data. That one continues, so no newcomer ends a run."""
-    if machine:
-        raise RefusalError(
-            f"the metric {metric!r} keeps more than sums, such as predictions and labels, and would have to send them since "
-            f"machine {machine} has other data; on all machines give it thresholds=200 if it takes them, or "
-            f"sync_on_compute=False for each machine's own value, or set metric.{SENDS_SAMPLES} = True"
-        )
 
 
 def flattened(loaders: Any) -> list[Any]:

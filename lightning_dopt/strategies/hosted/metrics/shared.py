@@ -12,7 +12,6 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.sites.features.metrics.exchange import LAST_SILENCE, Merge, Merged, Others
 from lightning_dopt.sites.features.metrics.roster import ENDING, Profile
-from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
 from lightning_dopt.sites.joining import polled
 from lightning_dopt.sites.patience import LONGEST_WAIT
 from lightning_dopt.strategies.hosted.metrics import _private, merging
@@ -43,13 +42,15 @@ class SharedMetrics:
         self._validations = rounds.validations
         self._data: str | None = None
         """The name of the validation data, once the other machines have been told."""
+        self._abstains = False
+        """Whether this machine's scores cannot be compared with those of the first machine."""
         self._validations.datasets = self._run(sharing.open)
         # Lightning may load the validation data only for the first validation.
         if not trainer.enable_validation or (trainer.val_dataloaders is not None and _may_read_early(trainer)):
             self._announce()
 
     def refuse_early(self, metric: str) -> None:
-        """Refuse a metric that must stay on this machine now, if it is known already that the data differ."""
+        """Turn away a newcomer with a metric that must stay on it, if it is known already that the data differ."""
 
         async def differs() -> str | None:
             roster = self._sharing.roster
@@ -60,8 +61,9 @@ class SharedMetrics:
             roster = self._sharing.roster
             return await roster.attempt(polled(roster.client, differs, "the first machine", LONGEST_WAIT), LONGEST_WAIT)
 
-        if self._data is not None:
-            merging.refuse_samples(metric, self._run(wait))
+        check = self.rounds.feature(SelfCheck)
+        if self._data is not None and check is not None and check.is_newcomer and self._run(wait):
+            raise RefusalError(merging.STAYS.format(metric))
 
     def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
         async def spawn() -> None:
@@ -96,14 +98,14 @@ class SharedMetrics:
         _private.after_validation(self._patches, self.trainer, self._end_validation)
 
     def refuse_own_weights(self) -> None:
-        """Refuse to rank weights that no machine with other validation data can score. The earlier machine continues."""
+        """Leave the best checkpoint to the earlier machine, if that has other validation data and cannot score these weights."""
         machine = self._validation and self._validation.others["first"]
         names = {str(saver.monitor) for saver in self._best.savers.values()}
         if machine and names - _private.logged_in_training(self.trainer, names):
-            raise RefusalError(
-                "ModelCheckpoint cannot choose the best model: this machine validates weights of its own, such as a moving "
-                f"average, and machine {machine} has other validation data; give all machines the same validation data "
-                f"(see --same_data), or remove its monitor; or {LOCKSTEP}"
+            self._abstains = True
+            rank_zero_warn(
+                f"The best checkpoint is chosen on the validation data of machine {machine} alone, since each machine "
+                "validates weights of its own, such as a moving average; give all machines the same validation data"
             )
 
     async def _begin(self) -> Others:
@@ -164,6 +166,8 @@ class SharedMetrics:
         roster = self._sharing.roster
         step = self.rounds.site.head.step
         claim = await asyncio.to_thread(self._best.claim, roster.number, self._validations.datasets, step)
+        if self._abstains:
+            claim["candidates"] = dict.fromkeys(claim["candidates"])
         # A machine that leaves before the end has no number for its last validation.
         work = self._best.agree(self._sharing.best, claim, has_ended=self.rounds.validation_number is not None)
         adopted = await roster.attempt(work, math.inf, LAST_SILENCE)

@@ -1,4 +1,7 @@
-"""Observe what a machine of a hosted run trains on and ends with, for :mod:`lightning_dopt.sites.features.outcome`."""
+"""Observe what a machine of a hosted run trains on and ends with, for :mod:`lightning_dopt.sites.features.outcome`.
+
+A finding turns away only a newcomer, and only before its first sync. No other machine is ended, so later findings are warnings.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ def _lowest(parts: Iterable[Tensor], count: int) -> Tensor:
 
 
 def find(rounds: SiteRounds, kind: str, line: str) -> None:
-    """Warn all machines of something that makes the run's result doubtful, and stop this one if it is wrong. In any thread."""
+    """Warn all machines of something that makes the run's result doubtful, and note if this one would spoil it. In any thread."""
     check = rounds.feature(SelfCheck)
     if check is None:
         rank_zero_warn(line)
@@ -62,7 +65,9 @@ class SelfCheck(Feature):
     """On rank 0 only."""
     is_in_step = False
     fault = ""
-    """Why this machine trains something else than its script means."""
+    """Why the run would train something else than its script means, once this machine takes part."""
+    is_newcomer = False
+    """Whether this machine comes after another one, and has never sent a change. The same on all ranks."""
 
     def __init__(self, rounds: SiteRounds, saved: Mapping[str, Any]) -> None:
         super().__init__(rounds, saved)
@@ -85,6 +90,16 @@ class SelfCheck(Feature):
         self._has_seen_start = self.rounds.loop.step == 0
         if self.exchange is not None:
             self._leader.run_alone(self.exchange.start())
+        self.is_newcomer = bool(self._leader.tell(self._leader.leads and self._comes_new())[0])
+
+    def _comes_new(self) -> bool:
+        """Ask the calendar, which remembers a machine across restarts. One that has only begun the run has sent nothing yet."""
+        site = self.rounds.site
+        calendar = site.head.calendar or site.member.calendar_after(site.head)
+        if calendar is None or site.member.hosts or site.member.number == calendar.first:
+            return False
+        own = calendar.readers.get(site.member.number)
+        return own is None or own.seen <= site.member.start
 
     def _observe(self, **values: Any) -> None:
         assert self.exchange is not None
@@ -95,17 +110,15 @@ class SelfCheck(Feature):
         self._observe(report=replace(self.exchange.own.report, **values))
 
     @override
-    def for_ranks(self) -> str:
-        """Return why this machine must not go on, unless the user has allowed it."""
-        assert self.exchange is not None
-        fault = self.fault or self.exchange.verdict.leak or self.rounds.site.rounds.freezing.disagreement
-        return "" if os.environ.get(launcher.ALLOW_CHANGES) else fault
+    def before_sync(self) -> None:
+        """Turn away a newcomer with a fault, before its steps reach the run."""
+        if self.is_newcomer:
+            self.is_newcomer = False
+            self.rounds.run(self._admit)
 
-    @override
-    def follow(self, data: str) -> None:
-        """Stop after a sync, which has sent this machine's steps to the run."""
-        if data:
-            raise RefusalError(f"{data}. The run keeps its model; to go on as it is, add --allow_changes before the --")
+    async def _admit(self) -> None:
+        if self.fault and not os.environ.get(launcher.ALLOW_CHANGES):
+            raise RefusalError(f"{self.fault}. To join all the same, add --allow_changes before the --")
 
     # ------------------------------------------------------------------ samples
 
@@ -209,7 +222,7 @@ class SelfCheck(Feature):
             if text and state.get(name) == text:
                 state[name] = text + OF_THE_RUN
 
-        async def compare() -> str:
+        async def compare() -> None:
             assert self.exchange is not None
             head = self.rounds.site.head
             awaited = set()
@@ -225,9 +238,8 @@ class SelfCheck(Feature):
                     self._report(first_loss=fmean(self._first_losses), last_loss=fmean(self._last_losses))
                 awaited = {offer.number for offer in head.on_time.values()} - {self.rounds.site.member.number}
             await self.exchange.finish(awaited)
-            return self.for_ranks()
 
-        self.follow(self.rounds.run(compare))
+        self.rounds.run(compare)
 
     @override
     def close(self, was_interrupted: bool) -> None:

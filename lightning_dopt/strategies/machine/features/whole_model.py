@@ -49,6 +49,8 @@ class WholeModel(Feature):
         self.unfrozen = UnfrozenWeights(self._tensors, rounds.unstepped.weights)
         self.at_site = Untrained(self.untrained)
         self._has_begun = self._has_stepped = self._has_ended = False
+        self._unfrozen_as_run: set[str] | None = None
+        """The weights that :meth:`unfreeze_as_run` has dealt with; ``None`` before its first call."""
 
     @override
     def joined(self) -> None:
@@ -72,6 +74,18 @@ class WholeModel(Feature):
         """Act in place of the batches of an epoch that the run has had without this machine."""
         if not self._has_begun:
             self._run(lambda: self.untrained.within_missed_epoch(epoch))
+
+    def unfreeze_as_run(self) -> None:
+        """Unfreeze what the run has unfrozen or will, in place of a hook that has failed.
+
+        A weight that no optimizer holds stays frozen, so that :class:`~lightning_dopt.sites.freezing.Freezing` names it.
+        """
+        added = self._tensors.parameters.keys() - self._tensors.first_trained
+        held = {id(p) for each in self.rounds.loop.optimizers for group in each.param_groups for p in group["params"]}
+        for name, parameter in self._tensors.named_parameters().items():
+            if name in added and name not in (self._unfrozen_as_run or ()) and id(parameter) in held:
+                parameter.requires_grad_(True)
+        self._unfrozen_as_run = added
 
     @override
     def before_step(self) -> None:
@@ -125,6 +139,8 @@ class WholeModel(Feature):
     @override
     def follow(self, data: list[str]) -> None:
         self.rounds.follow_added(data)
+        if self._unfrozen_as_run is not None and len(data) > len(self._unfrozen_as_run):
+            self.unfreeze_as_run()
 
     @override
     def after_last_round(self) -> None:

@@ -1,0 +1,33 @@
+"""The seed of a run, which a launcher gives its command until that trains, so that all machines split their data alike.
+
+A host draws it. A launcher at a bucket may lack the keys, so it begins with a hash of the address. The run's manifest decides:
+a command that finds another seed there notes it in the machine's folder, and is started again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+
+from lightning_dopt_command import atomic
+
+VARIABLE = "_DOPT_SEED"
+FILE = "seed"
+UNSTORED = 29_600_417
+"""The seed of the runs and folders that have stored none. Their held-out rows follow from it."""
+
+
+def derived_from(text: str) -> int:
+    """Return a seed that NumPy takes too. It is never 0, which stands for none."""
+    return 1 + int(hashlib.sha256(text.encode()).hexdigest(), 16) % (2**31 - 1)
+
+
+def read(folder: Path) -> int:
+    """Return the seed in a machine's folder."""
+    text = (folder / FILE).read_bytes() if (folder / FILE).exists() else b""
+    return int(text) if text.isdigit() else UNSTORED
+
+
+def write(folder: Path, seed: int) -> None:
+    """Keep a seed in a machine's folder."""
+    atomic.write(folder / FILE, b"%d" % seed)

@@ -1,0 +1,63 @@
+"""A hosted run turns away only a newcomer, and only before that has contributed. ``JoiningScript.run`` asserts this rule."""
+
+import pytest
+
+from tests.support.full import drawn_seeds
+from tests.support.hosted_scripts import findings
+from tests.support.joining_scripts import JoiningScript
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("script", "cause"),
+    [
+        (JoiningScript(gather="to log"), "all_gather"),
+        (JoiningScript(gather="in the loss", event="start together"), "all_gather"),
+        (JoiningScript(rate="by hand", step=8), "sets its learning rate itself"),
+        (JoiningScript(metric="exact", split="other order", sanity_steps=2), "the metric 'auroc'"),
+    ],
+    ids=["gather", "gather from the start", "schedule", "metric"],
+)
+def test_a_newcomer_that_would_spoil_the_run_is_turned_away(tmp_path, script, cause):
+    _, newcomer = script.run(tmp_path)
+    assert newcomer.status == 1
+    assert cause in newcomer.said.rpartition("RefusalError")[2]
+
+
+@pytest.mark.parametrize(
+    ("script", "kind"),
+    [
+        (JoiningScript(gather="from epoch 2", step=4), "gather"),
+        (JoiningScript(gather="from epoch 2", event="guest crashes", step=26), "gather"),
+        (JoiningScript(split="other order"), "validation"),
+        (JoiningScript(split="host has all"), "validation"),
+    ],
+    ids=["gather", "gather after a restart", "leaks of both", "the host trains on the newcomer's rows"],
+)
+def test_what_is_found_later_ends_no_machine(tmp_path, script, kind):
+    for outcome in script.run(tmp_path):
+        assert outcome.status == 0
+        assert kind in findings(outcome)
+
+
+@pytest.mark.parametrize("mean", ["at the end", "at the next start"])
+@pytest.mark.parametrize(
+    "event",
+    [
+        {"event": "join", "step": 40},
+        {"event": "join", "step": 18},
+        {"event": "host crashes", "step": 40, "saves_every": 1000},
+        {"event": "host crashes", "step": 36, "saves_every": 1},
+    ],
+    ids=["join", "join as an epoch ends", "restart from the start", "restart as an epoch ends"],
+)
+def test_a_mean_over_the_epoch_keeps_no_machine_out_and_no_layer_frozen(tmp_path, mean, event):
+    for outcome in JoiningScript(mean=mean, thaw="after the mean", **event).run(tmp_path):
+        assert outcome.status == 0
+        assert outcome.result["is_thawed"]
+
+
+@pytest.mark.parametrize("seed", drawn_seeds(3))
+def test_no_join_or_restart_of_a_drawn_script_ends_a_healthy_machine(tmp_path, seed):
+    JoiningScript.drawn(seed).run(tmp_path)
