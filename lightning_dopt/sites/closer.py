@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import time
 from collections.abc import Awaitable, Sequence
 
 from lightning_dopt.errors import as_refusal
 from lightning_dopt_command.store import log, stopping
-from lightning_dopt_command.store.client import each, now
+from lightning_dopt_command.store.client import each, now, running
 from lightning_dopt_command.store.log import (
     LEFT,
     SITE,
@@ -82,10 +83,10 @@ class Closer:
 
     async def record(self, uploaded: asyncio.Future[None]) -> Record:
         """Return the record of the round. This site proposes one only after its offer is ``uploaded``."""
-        tasks: list[asyncio.Future[Record]] = [asyncio.ensure_future(self._wait(uploaded))]
+        ways = [self._wait(uploaded)]
         if self.member.decides:
-            tasks.append(asyncio.ensure_future(self._close(uploaded)))
-        try:
+            ways.append(self._close(uploaded))
+        with contextlib.closing(self._checks), running(*ways) as tasks:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             record = next(task for task in tasks if task in done).result()
             self._end_idle()
@@ -93,10 +94,6 @@ class Closer:
             if not record.means:
                 await self._checks.finish(record.counted)
             return record
-        finally:
-            for task in tasks:
-                task.cancel()
-            self._checks.cancel()
 
     # ------------------------------------------------------------------ waiting for another closer
 
@@ -337,8 +334,5 @@ def _goodbyes(names: Sequence[str]) -> set[str]:
 
 async def _first_of(future: asyncio.Future[None], pause: Awaitable[None]) -> None:
     """Pause, but no longer than until a future is done."""
-    pausing = asyncio.ensure_future(pause)
-    try:
+    with running(pause) as (pausing,):
         await asyncio.wait([future, pausing], return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        pausing.cancel()

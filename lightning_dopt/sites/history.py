@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import count
 
 from lightning_dopt.errors import as_refusal
-from lightning_dopt_command.store.client import DamagedError
+from lightning_dopt_command.store.client import DamagedError, running
 from lightning_dopt_command.store.log import ForkError, Record, at, parse_record, read_record, steps_after
 
 from . import added, anchors, fitting, pretrained, shortcuts, snapshots, stored, trees
@@ -195,12 +195,9 @@ class History:
                 await asyncio.sleep(CREATOR_SECONDS / 2)
                 await self.client.write(at("parts", member.start, member.site, f"alive.{number}"), b"")
 
-        signs = asyncio.ensure_future(show_life())
-        try:
+        with running(show_life()):
             blobs = await snapshots.blobs_of(self.anchors.values(), self.client.warn, lookup)
             await snapshots.write(self.client, member.start, member.site, blobs)
-        finally:
-            signs.cancel()
 
     async def blobs(self) -> list[Blob]:
         """Return the content of a snapshot at :attr:`head`."""
@@ -306,14 +303,10 @@ class History:
                 records.append(record)
         parents = [self.head, *records[:-1]]
         pairs = zip(records, parents, strict=True)
-        results = [asyncio.ensure_future(self.result(record, {}, parent)) for record, parent in pairs]
-        try:
+        with running(*(self.result(record, {}, parent) for record, parent in pairs)) as results:
             for record, result in zip(records, results, strict=True):
                 if not await self.apply(record, await result):
                     return
-        finally:
-            for result in results:
-                result.cancel()
 
     async def _load(self, least: int, known: Sequence[str] = ()) -> None:
         """Load the newest snapshot that is whole, of step ``least`` or later."""

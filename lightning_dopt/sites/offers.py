@@ -69,7 +69,7 @@ class OfferChecks:
             if offer.key in self._tasks:
                 await self._tasks[offer.key]
 
-    def cancel(self) -> None:
+    def close(self) -> None:
         """Cancel all checks."""
         for task in self._tasks.values():
             task.cancel()

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Collection, Mapping
 from typing import IO
 
-from lightning_dopt_command.store.client import DamagedError, each
+from lightning_dopt_command.store.client import DamagedError, each, running
 from lightning_dopt_command.store.log import ALONE, Record, at, read_record
 
 from . import averaging, differences, snapshots, trees
@@ -78,12 +78,8 @@ class Returns:
         if not await self._exists(index):
             if self.reads_only:
                 return (await self._computed(number)).file
-            tasks = [asyncio.ensure_future(self._wait_for(index)), asyncio.ensure_future(self._store(number, index))]
-            try:
+            with running(self._wait_for(index), self._store(number, index)) as tasks:
                 await next(asyncio.as_completed(tasks))
-            finally:
-                for task in tasks:
-                    task.cancel()
         (file,) = await snapshots.download(self.client, index)
         assert file is not None
         return file

@@ -285,18 +285,18 @@ async def read_constants(client: Client, names: Collection[str] | None = None) -
     for site in await sites_with_constants(client):
         with suppress(DamagedError):  # another site may have stored them whole
             index = f"{CONSTANTS}/{site}"
-            constants = await _read_dictionaries(client, index, [0])
+            constants = await read_dictionaries(client, index, only=[0])
             numbers = {name: number for number, group in enumerate(constants.get("groups", ()), 1) for name in group}
             wanted = [name for name in numbers if names is None or name in names]
-            tensors = await _read_dictionaries(client, index, {numbers[name] for name in wanted})
+            tensors = await read_dictionaries(client, index, only={numbers[name] for name in wanted})
             return constants | {"first": {name: tensors[name] for name in wanted}}
     return None
 
 
-async def _read_dictionaries(client: Client, index: str, numbers: Collection[int]) -> dict[str, Any]:
-    """Return the union of the dictionaries in some blobs."""
+async def read_dictionaries(client: Client, index: str, **which: Any) -> dict[str, Any]:
+    """Return the union of the dictionaries in the blobs that :func:`download` selects by ``which``."""
     found: dict[str, Any] = {}
-    async with downloaded(client, index, only=numbers) as files:
+    async with downloaded(client, index, **which) as files:
         for file in filter(None, files):
             file.seek(0)
             found |= await asyncio.to_thread(trees.unpack, file.read())

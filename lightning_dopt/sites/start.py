@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from lightning_dopt.errors import RefusalError
 from lightning_dopt_command.store import places, series, stopping
+from lightning_dopt_command.store.client import running
 
 from . import joining, own_copy
 from .alone import Alone, Apart
@@ -83,15 +84,10 @@ class Start:
         created = self.model["creator"] == member.token
         heartbeats = history.heartbeats
         heartbeats.is_behind = member.layout.fitted and not created and member.number < BEATING_SITES
-        beating = asyncio.ensure_future(
-            heartbeats.beat(step=lambda: 0, interval=lambda: _JOINING_BEAT, wanted=lambda: heartbeats.is_behind)
-        )
-        try:
+        with running(heartbeats.beat(lambda: 0, interval=lambda: _JOINING_BEAT, wanted=lambda: heartbeats.is_behind)):
             await history.begin(created, self.copy)
             for feature in features:
                 await feature.download(self)
-        finally:
-            beating.cancel()
         # Records never change, so `dopt stop --undo` shows only in the missing request.
         if history.head.stopped and not await stopping.is_requested(history.client):
             history.continues = history.head
@@ -170,16 +166,13 @@ def _allows_start(member: Member, saved: Saved) -> bool:
 
 
 async def _ends_before_silence(history: History, work: Awaitable[None]) -> bool:
-    task = asyncio.ensure_future(work)
-    try:
+    with running(work) as (task,):
         while not task.done():
             if history.client.is_cut_off and not history.changing:
                 return False
             await asyncio.wait([task], timeout=1.0)
         task.result()
         return True
-    finally:
-        task.cancel()
 
 
 def _work_to_bring(history: History, step: int, apart: Apart | None, furthest: int, is_offline: bool) -> Apart | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 import torch
@@ -77,11 +78,7 @@ async def read(client: Client, step: int, name: str, known: Sequence[str] = ()) 
     Raises:
         DamagedError: the state is missing or damaged.
     """
-    async with snapshots.downloaded(client, at(STATES, step, name), known) as (file,):
-        if file is None:
-            return {}
-        file.seek(0)
-        return dict(await asyncio.to_thread(trees.unpack, file.read()))
+    return await snapshots.read_dictionaries(client, at(STATES, step, name), known=known)
 
 
 async def newest(client: Client, until: float = math.inf) -> State:
@@ -91,10 +88,8 @@ async def newest(client: Client, until: float = math.inf) -> State:
         DamagedError: it is damaged.
     """
     for _ in range(TRIES - 1):
-        try:
+        with suppress(DamagedError):
             return await _newest(client, until)
-        except DamagedError:
-            continue
     return await _newest(client, until)
 
 

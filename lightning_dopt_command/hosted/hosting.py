@@ -16,7 +16,7 @@ from lightning_dopt_command.relay import layout, messages
 from lightning_dopt_command.relay.roster import Roster
 from lightning_dopt_command.relay.switchboard import Switchboard
 from lightning_dopt_command.relay.tasks import is_set_within
-from lightning_dopt_command.store import log, places, seeds
+from lightning_dopt_command.store import client, log, places, seeds
 from lightning_dopt_command.store.host import false_start, needs, repair, server
 from lightning_dopt_command.system import held, terminal
 
@@ -67,9 +67,8 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
         folder.remember(place, hosts=True)
         _invite(service, options, folder, launcher)
         if not options.command:
-            repeating = asyncio.ensure_future(findings.repeat(folder.path, launcher.say))
-            await launcher.stopped.wait()
-            repeating.cancel()
+            with client.running(findings.repeat(folder.path, launcher.say)):
+                await launcher.stopped.wait()
             return 0
         async with launcher.connected(place):
             status = await launcher.train(place)

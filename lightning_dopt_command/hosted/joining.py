@@ -15,7 +15,7 @@ from lightning_dopt_command.hosted.folder import Folder
 from lightning_dopt_command.hosted.launcher import Launcher
 from lightning_dopt_command.hosted.options import JoinOptions
 from lightning_dopt_command.relay.uplink import Uplink
-from lightning_dopt_command.store import log, places, seeds, stores
+from lightning_dopt_command.store import client, log, places, seeds, stores
 from lightning_dopt_command.store.host import invitation
 from lightning_dopt_command.system import terminal
 
@@ -85,16 +85,12 @@ async def join(place: places.RunPlace, folder: Folder, launcher: Launcher) -> in
 async def _train(place: places.RunPlace, folder: Folder, launcher: Launcher, is_reached: bool) -> int:
     folder.remember(place, hosts=False)
     # A command takes long to reach each of its fits. A host that finishes meanwhile must know of this machine, and wait.
-    presence = place.open(name=folder.starting_name)
-    if is_reached:
-        await _problem(presence)
-        launcher.say(f"reached {place.url}; this machine is {folder.name}")
-    following = asyncio.ensure_future(host_end.follow(presence, folder, launcher))
-    try:
-        return await launcher.train(place)
-    finally:
-        following.cancel()
-        await presence.close()
+    async with place.open(name=folder.starting_name) as presence:
+        if is_reached:
+            await _problem(presence)
+            launcher.say(f"reached {place.url}; this machine is {folder.name}")
+        with client.running(host_end.follow(presence, folder, launcher)):
+            return await launcher.train(place)
 
 
 async def _enter(place: places.RunPlace, uplink: Uplink, folder: Folder, launcher: Launcher) -> bool:

@@ -82,8 +82,7 @@ async def _status(given: argparse.Namespace) -> str:
     if given.rounds < 1:
         raise RefusalError(f"--rounds={given.rounds}: must be at least 1")
     address = series.address_of(given.url, given.run)
-    source = sources.source_of(address, credentials.parse_options(given.store_options))
-    try:
+    async with sources.source_of(address, credentials.parse_options(given.store_options)) as source:
         if given.plan:
             if isinstance(source, sources.Logs):
                 raise RefusalError("--plan is for hosted runs and buckets; with fixed ranks, read config.yaml")
@@ -95,18 +94,13 @@ async def _status(given: argparse.Namespace) -> str:
         if isinstance(source, sources.Logs):
             return as_text(overview)
         return as_text(overview, await source.records(given.rounds))
-    finally:
-        await source.close()
 
 
 async def _stop(given: argparse.Namespace) -> str:
     address = series.address_of(given.url, given.run)
-    ranked = RankedRun(address)
-    try:
+    async with RankedRun(address) as ranked:
         if line := await ranked.stop(given.undo):
             return line
-    finally:
-        await ranked.close()
     client, _ = await status.connect(address, credentials.parse_options(given.store_options))
     async with client.store:
         if given.undo:

@@ -20,7 +20,7 @@ _KEY = re.compile(rf"{layout.RANKS}/(\d+)/[\w-]+/\d+")
 _ANSWER_SECONDS = 5.0
 
 
-class RankedRun:
+class RankedRun(stores.Closing):
     """The run at the address of a host, in case that it has fixed ranks. Each reading is downloaded once."""
 
     def __init__(self, address: str) -> None:

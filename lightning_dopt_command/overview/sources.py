@@ -15,7 +15,7 @@ from lightning_dopt_command import readings
 from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.overview.facts import Overview, overview_of
 from lightning_dopt_command.overview.ranks import RankedRun
-from lightning_dopt_command.store import client, log, places, series, status
+from lightning_dopt_command.store import client, log, places, series, status, stores
 from lightning_dopt_command.store.host import locks
 
 RUN_HELP = f"a folder with logs of `dopt fit`, such as runs/llm_finetune; {status.RUN_HELP}"
@@ -27,7 +27,7 @@ _DEPTH = 4
 """Levels of folders in which logs are looked for."""
 
 
-class Logs:
+class Logs(stores.Closing):
     """The newest run with fixed ranks below a folder."""
 
     def __init__(self, folder: str) -> None:
@@ -68,11 +68,8 @@ class Logs:
             overview.notes.append(f"This is the newest of {self.runs} runs in {self.folder}.")
         return _noting(damaged, overview)
 
-    async def close(self) -> None:
-        """Do nothing, since no file stays open."""
 
-
-class Stored:
+class Stored(stores.Closing):
     """A hosted run, or one at a bucket. Each reading is downloaded once."""
 
     def __init__(self, address: str, options: Mapping[str, Any] | None = None) -> None:
@@ -164,11 +161,8 @@ class Stored:
         away = await status.why_away(self._address, self._options)
         if not away:
             return None
-        source = Stored(str(copy))
-        try:
+        async with Stored(str(copy)) as source:
             own = await source.read()
-        finally:
-            await source.close()
         note = f"{away}, so this is only this machine's last report. `dopt export {self.name} FOLDER` writes its model."
         machines = [replace(machine, share=None) for machine in own.machines]
         return replace(own, name=self.name, machines=machines, notes=[note], is_own_copy=True)

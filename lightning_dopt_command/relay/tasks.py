@@ -8,14 +8,13 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
 
+from lightning_dopt_command.store.client import running
+
 
 async def is_set_within(event: asyncio.Event, seconds: float) -> bool:
     """Wait for an event, and return whether it has come in time. ``wait_for`` may lose a cancellation before Python 3.12."""
-    waiting = asyncio.ensure_future(event.wait())
-    try:
-        await asyncio.wait([waiting], timeout=seconds)
-    finally:
-        waiting.cancel()
+    with running(event.wait()) as waiting:
+        await asyncio.wait(waiting, timeout=seconds)
     return event.is_set()
 
 

@@ -70,7 +70,7 @@ class Uplink:
     async def _connect(self, dialer: Dialer) -> None:
         query = {"name": self.name, "launch": self._launch}
         try:
-            socket = await asyncio.wait_for(dialer.websocket(messages.PATH, query), messages.SILENCE)
+            socket = await asyncio.wait_for(dialer.websocket(messages.PATH, params=query), messages.SILENCE)
         except aiohttp.WSServerHandshakeError as error:
             self.has_old_host = error.status == _UNKNOWN_REQUEST
             if error.status == messages.NAME_TAKEN:

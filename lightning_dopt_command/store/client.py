@@ -156,6 +156,17 @@ class Busy:
                 self.seconds += clock() - self.since
 
 
+@contextmanager
+def running(*works: Awaitable[T]) -> Iterator[list[asyncio.Future[T]]]:
+    """Start tasks, and cancel those that have not ended after the block."""
+    tasks = [asyncio.ensure_future(work) for work in works]
+    try:
+        yield tasks
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
 async def each(function: Callable[[T], Awaitable[object]], items: Iterable[T], at_once: int) -> None:
     """Await a function for all items, a few at a time. The first error cancels the rest."""
     waiting = iter(items)  # shared, so that each item goes to one worker
@@ -164,12 +175,8 @@ async def each(function: Callable[[T], Awaitable[object]], items: Iterable[T], a
         for item in waiting:
             await function(item)
 
-    tasks = [asyncio.ensure_future(work()) for _ in range(at_once)]
-    try:
+    with running(*(work() for _ in range(at_once))) as tasks:
         await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
 
 
 async def _in_thread_if_large(convert: Callable[[str, bytes], T], key: str, data: bytes) -> T:

@@ -19,7 +19,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from typing_extensions import override
+from typing_extensions import Self, override
 
 from lightning_dopt_command import atomic
 from lightning_dopt_command.errors import Refusal, RefusalError, as_refusal
@@ -58,7 +58,20 @@ class RewoundError(RefusedError):
         super().__init__(line or "the run was taken back to an earlier step, so this machine has to start again")
 
 
-class Store(ABC):
+class Closing:
+    """Lets ``async with`` close an object."""
+
+    async def close(self) -> None:
+        """Release connections."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+class Store(Closing, ABC):
     """Objects by key. Keys are paths with ``/``; a reader sees an object whole or not at all."""
 
     url: str
@@ -116,16 +129,6 @@ class Store(ABC):
     async def clock(self) -> float | None:
         """Ask the store for its time, in seconds since the epoch; ``None`` if it has no clock."""
         return None
-
-    async def close(self) -> None:
-        """Release connections."""
-        return
-
-    async def __aenter__(self) -> Store:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
 
 
 def check_url(url: object, owner: str) -> str:

@@ -19,7 +19,7 @@ CHOICES = {
     "gather": ["none", "none", "none", "to log", "in the loss", "from epoch 2", "at the end"],
     "rate": ["constant", "constant", "by hand"],
     "thaw": ["none", "after the mean", "at one step"],
-    "split": ["same", "same", "other order", "host has all"],
+    "split": ["same", "same", "other order", "host has all", "guest has more"],
     "metric": ["none", "none", "exact"],
     "sanity_steps": [0, 2],
     "event": ["start together", "join", "join", "host crashes", "guest crashes", "join and crash"],
@@ -63,6 +63,8 @@ class JoiningScript:
         train, val = order[: 8 * BATCHES], order[8 * BATCHES :]
         if number and self.split == "host has all":
             train, val = train[:96], train[96:]
+        if number and self.split == "guest has more":
+            return [rows(1, 3 * len(train)), rows(2, len(val))]
         return [data.TensorDataset(*rows()[part]) for part in (train, val)]
 
     def run(self, folder):

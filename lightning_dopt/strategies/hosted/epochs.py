@@ -444,7 +444,7 @@ class HostedLoop(TrainerLoop):
             self._least_epochs = self._own_epochs()
             self._schedulers.position += self.step - self._step_before_batch
             return
-        self._schedulers.check_own_rate(self._last_step_with_this_machine)
+        self._schedulers.check_own_rate(self._calendar.last_step(), self._last_step_with_this_machine)
         # With manual optimization the batch may have taken more steps than expected.
         if not trainer.lightning_module.automatic_optimization:
             self._ends_epoch |= self.step >= self._last_step_of_epoch()
@@ -460,8 +460,8 @@ class HostedLoop(TrainerLoop):
 
     def _last_step_with_this_machine(self) -> float:
         """Return the run's last step. The calendar counts a newcomer only after its first sync, too late to turn it away."""
-        calendar, own, number = self._calendar, self.progress(), self._rounds.loaders.number
-        if own is not None and number not in calendar.readers:
+        calendar = self._calendar
+        if (number := self._rounds.loaders.number) not in calendar.readers and (own := self.progress()):
             calendar = calendar.following(calendar.step, {str(number): own}, patience=calendar.step, notice=None)
         return calendar.last_step()
 

@@ -75,8 +75,13 @@ class HostedSchedulers(StepSchedulers):
 
     # ------------------------------------------------------------------ steps
 
-    def check_own_rate(self, find_last_step: Callable[[], float]) -> None:
-        """Find a decay that the script computes itself from a length that is not the run's. A warm-up needs no length."""
+    def check_own_rate(self, so_far: float, find_last_step: Callable[[], float]) -> None:
+        """Find a decay that the script computes itself from a length that is not the run's. A warm-up needs no length.
+
+        Args:
+            so_far: The run's last step by its calendar.
+            find_last_step: Returns the same with this machine, if that is new.
+        """
         trainer = self._trainer
         told = self.told_length
         if told is None or told <= 0 or self._configs or self._manual or not trainer.optimizers:
@@ -86,13 +91,13 @@ class HostedSchedulers(StepSchedulers):
         self._last_rate = trainer.current_epoch, rate
         self._decays |= epoch == trainer.current_epoch and isinstance(rate, float) and rate < before
         last_step = find_last_step()
-        # Only further machines shorten a run. It also seems longer while one restarts, so the steps must show that.
+        # A run also seems longer while a machine restarts, so only the steps or a newcomer's own data can show that it is.
         is_wrong = last_step < (1 - 2 * NEAR) * told < math.inf or trainer.global_step > (1 + 2 * NEAR) * told
-        if self._decays and is_wrong:
+        if self._decays and (is_wrong or last_step > (1 + 2 * NEAR) * so_far):
             self.told_length = None
             self._find(
                 "schedule",
-                f"the script sets its learning rate itself, and has read estimated_stepping_batches={told:,.0f} before "
-                f"training, but with all machines the run has {last_step:,.0f} steps, so that schedule will not end with it; "
+                "the script sets its learning rate itself, and has read estimated_stepping_batches before training, but other "
+                f"machines change the run's length, to {last_step:,.0f} steps, so that schedule will not end with the run; "
                 f"read the value in each step; or {LOCKSTEP}",
             )

@@ -31,7 +31,7 @@ class FrozenWeights:
         present = tensors.present()
         parameters = [name for name in tensors.named_parameters() if name not in tensors.parameters]
         codes = [name for name, buffer in tensors.named.buffers(tensors.module).items() if _has_codes(buffer)]
-        self._at_start = self._checksums([*parameters, *codes])
+        self._at_start = digests_by_name(present, [*parameters, *codes])
         self.digests: dict[str, int] = {}
         """The digest of each frozen weight, by name."""
         total = hashlib.sha256()
@@ -72,12 +72,10 @@ class FrozenWeights:
                 "teacher, stop this machine and load the run's weights"
             )
 
-    def _checksums(self, names: list[str]) -> dict[str, int]:
-        return digests_by_name(self._tensors.present(), names)
-
     def moved(self) -> set[str]:
         """Return the names of the frozen weights that have changed on this rank since the start."""
-        return {name for name, now in self._checksums(list(self._at_start)).items() if now != self._at_start[name]}
+        checksums = digests_by_name(self._tensors.present(), self._at_start)
+        return {name for name, now in checksums.items() if now != self._at_start[name]}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the digests for a checkpoint of rank 0. Not collective."""

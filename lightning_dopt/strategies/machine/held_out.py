@@ -32,9 +32,7 @@ def require_seed_of_run(manifest: Mapping[str, Any]) -> None:
     seed, folder = manifest.get("seed", seeds.UNSTORED), launcher.folder()
     if folder and seed and seed != int(os.environ.get(seeds.VARIABLE, seed)) and not launcher.taken():
         seeds.write(folder, seed)
-        raise RefusalError(
-            "the run has begun with another seed, so the launcher now starts the command again with that"
-        )
+        raise RefusalError("the run has another seed, so the launcher starts the command again with that")
 
 
 def end_common_seed() -> bool:

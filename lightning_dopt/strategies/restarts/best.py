@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,6 @@ from lightning_dopt.checkpoints.rank_store import warns_on_error
 from lightning_dopt.lightning import Callback, ModelCheckpoint, Trainer, _private, move_data_to_device
 from lightning_dopt.strategies.restarts.damaged import is_damaged
 from lightning_dopt_command import atomic
-from lightning_dopt_command.system.files import to_disk
 
 
 class BestScores(Callback):
@@ -89,11 +89,9 @@ class BestScores(Callback):
         # Subclasses may add objects that only an unsafe load would read.
         states = {saver.state_key: ModelCheckpoint.state_dict(saver) | {"dirpath": None} for saver in _savers(trainer)}
         with warns_on_error(f"{self._path} cannot be written, so a restart may forget the best checkpoint"):
-            self._folder.mkdir(parents=True, exist_ok=True)
-            with atomic.replacing(self._path) as temporary:
-                with temporary.open("wb") as file:
-                    torch.save({"callbacks": states, "metrics": metrics}, file)
-                to_disk(temporary)
+            content = io.BytesIO()
+            torch.save({"callbacks": states, "metrics": metrics}, content)
+            atomic.write(self._path, content.getvalue())
 
 
 def _savers(trainer: Trainer) -> list[ModelCheckpoint]:

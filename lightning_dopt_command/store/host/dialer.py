@@ -153,13 +153,9 @@ class Dialer:
         """Return the context of a request; the options are those of aiohttp."""
         return self._session.request(method, self._base + path, proxy=self._proxy, allow_redirects=False, **options)
 
-    async def feed(self, query: dict[str, str], headers: dict[str, str]) -> aiohttp.ClientWebSocketResponse[bool]:
-        """Open the feed."""
-        return await self._session.ws_connect(f"{self._base}/feed", params=query, headers=headers, proxy=self._proxy)
-
-    async def websocket(self, path: str, query: dict[str, str]) -> aiohttp.ClientWebSocketResponse[bool]:
-        """Open any other WebSocket."""
-        return await self._session.ws_connect(self._base + path, params=query, proxy=self._proxy)
+    async def websocket(self, path: str, **options: Any) -> aiohttp.ClientWebSocketResponse[bool]:
+        """Open a WebSocket, with the options of ``aiohttp``."""
+        return await self._session.ws_connect(self._base + path, proxy=self._proxy, **options)
 
     def abort(self) -> None:
         """Drop all connections at once. An orderly end would wait for a host that may be gone."""

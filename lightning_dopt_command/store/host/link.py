@@ -300,7 +300,7 @@ class ClientLink:
 
         timer = self.loop.call_later(CONNECT, give_up)
         try:
-            socket = await dialer.feed(query, {wire.SITE: self._name})
+            socket = await dialer.websocket("/feed", params=query, headers={wire.SITE: self._name})
             greeting = await socket.receive()
             if greeting.type is not WSMsgType.TEXT:
                 raise ConnectionResetError

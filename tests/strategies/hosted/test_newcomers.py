@@ -15,9 +15,10 @@ pytestmark = pytest.mark.slow
         (JoiningScript(gather="to log"), "all_gather"),
         (JoiningScript(gather="in the loss", event="start together"), "all_gather"),
         (JoiningScript(rate="by hand", step=8), "sets its learning rate itself"),
+        (JoiningScript(rate="by hand", split="guest has more", step=8), "sets its learning rate itself"),
         (JoiningScript(metric="exact", split="other order", sanity_steps=2), "the metric 'auroc'"),
     ],
-    ids=["gather", "gather from the start", "schedule", "metric"],
+    ids=["gather", "gather from the start", "a shorter run", "a longer run", "metric"],
 )
 def test_a_newcomer_that_would_spoil_the_run_is_turned_away(tmp_path, script, cause):
     _, newcomer = script.run(tmp_path)

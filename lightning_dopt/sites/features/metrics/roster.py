@@ -79,11 +79,11 @@ class Roster:
         await self._heartbeats.beat(step=position, interval=lambda: self._interval, wanted=is_awaited)
 
     async def announce(self, profile: Profile) -> None:
-        """Replace the profile of this machine's earlier starts."""
+        """Replace this machine's earlier profile. One without data has another key, since the others read each key once."""
         self.profiles[self.number] = profile
         folder = f"{self.folder}/machines/{self.number}"
         await self.client.delete([f"{folder}/{name}" for name in await self.names(folder)])
-        await self.client.write(f"{folder}/{self.entry.token}", to_json(asdict(profile)))
+        await self.client.write(f"{folder}/{self.entry.token}.{bool(profile.data):d}", to_json(asdict(profile)))
 
     async def look(self) -> None:
         """Update :attr:`profiles` and :attr:`living`."""

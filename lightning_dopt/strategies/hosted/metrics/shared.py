@@ -52,18 +52,18 @@ class SharedMetrics:
     def refuse_early(self, metric: str) -> None:
         """Turn away a newcomer with a metric that must stay on it, if it is known already that the data differ."""
 
-        async def differs() -> str | None:
-            roster = self._sharing.roster
+        check = self.rounds.feature(SelfCheck)
+        if self._data is not None and check is not None and check.is_newcomer and self._run(self._differs):
+            raise RefusalError(merging.STAYS.format(metric))
+
+    async def _differs(self) -> str | None:
+        roster = self._sharing.roster
+
+        async def look() -> str | None:
             await roster.look()
             return roster.differs() if {0, roster.number} <= roster.profiles.keys() else None
 
-        async def wait() -> str | None:
-            roster = self._sharing.roster
-            return await roster.attempt(polled(roster.client, differs, "the first machine", LONGEST_WAIT), LONGEST_WAIT)
-
-        check = self.rounds.feature(SelfCheck)
-        if self._data is not None and check is not None and check.is_newcomer and self._run(wait):
-            raise RefusalError(merging.STAYS.format(metric))
+        return await roster.attempt(polled(roster.client, look, "the first machine", LONGEST_WAIT), LONGEST_WAIT)
 
     def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
         async def spawn() -> None:
@@ -93,7 +93,7 @@ class SharedMetrics:
         self._announce()
         others = self._run(self._begin)
         self._validation = MergedValidation(self.trainer, self._merge, others)
-        if others["exist"]:
+        if others["exist"] and not self._abstains:
             self._validation.attach(self._patches)
         _private.after_validation(self._patches, self.trainer, self._end_validation)
 
@@ -101,8 +101,11 @@ class SharedMetrics:
         """Leave the best checkpoint to the earlier machine, if that has other validation data and cannot score these weights."""
         machine = self._validation and self._validation.others["first"]
         names = {str(saver.monitor) for saver in self._best.savers.values()}
-        if machine and names - _private.logged_in_training(self.trainer, names):
+        if machine and not self._abstains and names - _private.logged_in_training(self.trainer, names):
             self._abstains = True
+            # Otherwise the last validation, in which all have the same average, would outrank the earlier ones.
+            if self._leads:
+                self._in_background(self._sharing.roster.announce(Profile(self.rounds.site.options.name, "")))
             rank_zero_warn(
                 f"The best checkpoint is chosen on the validation data of machine {machine} alone, since each machine "
                 "validates weights of its own, such as a moving average; give all machines the same validation data"

@@ -72,7 +72,6 @@ class SelfCheck(Feature):
     def __init__(self, rounds: SiteRounds, saved: Mapping[str, Any]) -> None:
         super().__init__(rounds, saved)
         self._leader = rounds.leader
-        self._key = rounds.key
         self._samples = rounds.samples
         self._samples.training.switch(True)
         self._has_first_samples = False
@@ -209,14 +208,14 @@ class SelfCheck(Feature):
         trained = {id(parameters[name]) for name in tensors.parameters}
         for name, value in entries.items():
             if name in tensors.parameters or id(value) in trained:
-                self._of_the_run[name] = described(value, self._key)
+                self._of_the_run[name] = described(value, self.rounds.key)
 
     @override
     def after_last_hooks(self, all_have_written: bool) -> None:
         """Compare the module with those of the other machines, and print the closing line. Collective."""
         self.collect_samples()
         entries = self.rounds.tensors.named.state(self.rounds.loop.module)
-        state = {name: described(value, self._key) for name, value in entries.items()}
+        state = {name: described(value, self.rounds.key) for name, value in entries.items()}
         # Other processors and compilers round the outer steps differently. The records have already compared these values.
         for name, text in self._of_the_run.items():
             if text and state.get(name) == text:
