@@ -157,7 +157,7 @@ class Busy:
 
 
 @contextmanager
-def running(*works: Awaitable[T]) -> Iterator[list[asyncio.Future[T]]]:
+def running(*works: Awaitable[T]) -> Iterator[Sequence[asyncio.Future[T]]]:
     """Start tasks, and cancel those that have not ended after the block."""
     tasks = [asyncio.ensure_future(work) for work in works]
     try:
