@@ -67,6 +67,11 @@ class JoiningScript:
             return [rows(1, 3 * len(train)), rows(2, len(val))]
         return [data.TensorDataset(*rows()[part]) for part in (train, val)]
 
+    @property
+    def _may_spoil_the_run(self):
+        has_own_metric = self.metric == "exact" and self.split != "same" and self.sanity_steps > 0
+        return self.gather not in ("none", "at the end") or self.rate == "by hand" or has_own_metric
+
     def run(self, folder):
         """Return the outcomes of the machines, after checking that none has ended but a newcomer that had not contributed."""
         options = {
@@ -84,6 +89,7 @@ class JoiningScript:
         for guest in guests:
             if guest.status != 0:
                 assert "RefusalError" in guest.said, "the guest has failed"
+                assert self._may_spoil_the_run, "a healthy newcomer was refused"
                 assert "machine1" not in contributors, "a machine was refused after it had contributed"
         return outcomes
 
