@@ -430,7 +430,7 @@ def test_code_that_compares_the_step_with_the_estimate_reaches_its_end(tmp_path)
     assert [run.result.read for run in runs] == [[1.0], [1.0]]
 
 
-def test_a_late_machine_is_refused_if_a_hook_fails_before_it_anneals(tmp_path):
+def test_a_late_machine_trains_and_is_told_if_a_hook_fails_before_it_anneals(tmp_path):
     class Averaging(Model):
         temperature = 8
 
@@ -447,12 +447,10 @@ def test_a_late_machine_is_refused_if_a_hook_fails_before_it_anneals(tmp_path):
                 self.log("mean", sum(self.read) / len(self.read))
             self.temperature /= 2
 
-    first, late = hosted(partial(fit, model=Averaging, max_epochs=3), tmp_path / "plain", late=20, check=False)
+    first, late = hosted(partial(fit, model=Averaging, max_epochs=3), tmp_path / "plain", late=20)
     assert first.result.read == [1]
-    assert late.status != 0
-    assert not late.batches
-    assert "Averaging.on_train_epoch_end failed" in late.said
-    assert "--lockstep" in late.said
+    assert "the rest of Averaging.on_train_epoch_end is left out" in late.said
+    assert_one_validated_model([first, late])
 
     runs = hosted(partial(fit, model=Guarded, max_epochs=3), tmp_path / "guarded", late=20)
     assert [run.result.read for run in runs] == [[1], [1]]
