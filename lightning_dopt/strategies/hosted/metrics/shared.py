@@ -12,7 +12,6 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.sites.features.metrics.exchange import LAST_SILENCE, Merge, Merged, Others
 from lightning_dopt.sites.features.metrics.roster import ENDING, Profile
-from lightning_dopt.sites.features.outcome.verdict import LOCKSTEP
 from lightning_dopt.sites.joining import polled
 from lightning_dopt.sites.patience import LONGEST_WAIT
 from lightning_dopt.strategies.hosted.metrics import _private, merging
@@ -43,25 +42,28 @@ class SharedMetrics:
         self._validations = rounds.validations
         self._data: str | None = None
         """The name of the validation data, once the other machines have been told."""
+        self._abstains = False
+        """Whether this machine's scores cannot be compared with those of the first machine."""
         self._validations.datasets = self._run(sharing.open)
         # Lightning may load the validation data only for the first validation.
         if not trainer.enable_validation or (trainer.val_dataloaders is not None and _may_read_early(trainer)):
             self._announce()
 
     def refuse_early(self, metric: str) -> None:
-        """Refuse a metric that must stay on this machine now, if it is known already that the data differ."""
+        """Turn away a newcomer with a metric that must stay on it, if it is known already that the data differ."""
 
-        async def differs() -> str | None:
-            roster = self._sharing.roster
+        check = self.rounds.feature(SelfCheck)
+        if self._data is not None and check is not None and check.is_newcomer and self._run(self._differs):
+            raise RefusalError(merging.STAYS.format(metric))
+
+    async def _differs(self) -> str | None:
+        roster = self._sharing.roster
+
+        async def look() -> str | None:
             await roster.look()
             return roster.differs() if {0, roster.number} <= roster.profiles.keys() else None
 
-        async def wait() -> str | None:
-            roster = self._sharing.roster
-            return await roster.attempt(polled(roster.client, differs, "the first machine", LONGEST_WAIT), LONGEST_WAIT)
-
-        if self._data is not None:
-            merging.refuse_samples(metric, self._run(wait))
+        return await roster.attempt(polled(roster.client, look, "the first machine", LONGEST_WAIT), LONGEST_WAIT)
 
     def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
         async def spawn() -> None:
@@ -91,19 +93,22 @@ class SharedMetrics:
         self._announce()
         others = self._run(self._begin)
         self._validation = MergedValidation(self.trainer, self._merge, others)
-        if others["exist"]:
+        if others["exist"] and not self._abstains:
             self._validation.attach(self._patches)
         _private.after_validation(self._patches, self.trainer, self._end_validation)
 
     def refuse_own_weights(self) -> None:
-        """Refuse to rank weights that no machine with other validation data can score. The earlier machine continues."""
+        """Leave the best checkpoint to the earlier machine, if that has other validation data and cannot score these weights."""
         machine = self._validation and self._validation.others["first"]
         names = {str(saver.monitor) for saver in self._best.savers.values()}
-        if machine and names - _private.logged_in_training(self.trainer, names):
-            raise RefusalError(
-                "ModelCheckpoint cannot choose the best model: this machine validates weights of its own, such as a moving "
-                f"average, and machine {machine} has other validation data; give all machines the same validation data "
-                f"(see --same_data), or remove its monitor; or {LOCKSTEP}"
+        if machine and not self._abstains and names - _private.logged_in_training(self.trainer, names):
+            self._abstains = True
+            # Otherwise the last validation, in which all have the same average, would outrank the earlier ones.
+            if self._leads:
+                self._in_background(self._sharing.roster.announce(Profile(self.rounds.site.options.name, "")))
+            rank_zero_warn(
+                f"The best checkpoint is chosen on the validation data of machine {machine} alone, since each machine "
+                "validates weights of its own, such as a moving average; give all machines the same validation data"
             )
 
     async def _begin(self) -> Others:
@@ -164,6 +169,8 @@ class SharedMetrics:
         roster = self._sharing.roster
         step = self.rounds.site.head.step
         claim = await asyncio.to_thread(self._best.claim, roster.number, self._validations.datasets, step)
+        if self._abstains:
+            claim["candidates"] = dict.fromkeys(claim["candidates"])
         # A machine that leaves before the end has no number for its last validation.
         work = self._best.agree(self._sharing.best, claim, has_ended=self.rounds.validation_number is not None)
         adopted = await roster.attempt(work, math.inf, LAST_SILENCE)
