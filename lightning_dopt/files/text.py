@@ -9,6 +9,7 @@ import os
 import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -97,7 +98,7 @@ def lines(file: File, encoding: str | None = None, *, longest: int = -1) -> Iter
 
     Args:
         file: The file; it may be compressed, or a pipe.
-        encoding: For files without a byte order mark; ``None`` means UTF-8.
+        encoding: For files that have no byte order mark and are not UTF-8; ``None`` refuses those.
         longest: A line with more characters comes in pieces of this size; -1 means no limit.
 
     Raises:
@@ -155,8 +156,20 @@ def _binary(file: File) -> Iterator[io.BufferedReader]:
         raise FileError(f"{file}: cannot be read: {getattr(error, 'strerror', '') or first_line(error)}") from error
 
 
+def _is_utf8(file: File) -> bool:
+    """Check that a whole file decodes. So may UTF-16 and Japanese ISO-2022, which have controls that no text has."""
+    with _binary(file) as stream:
+        try:
+            parts = codecs.iterdecode(iter(partial(stream.read, 1 << 16), b""), "utf-8")
+            return not any("\0" in part or "\x1b$" in part for part in parts)
+        except UnicodeDecodeError:
+            return False
+
+
 @contextmanager
 def _text(file: File, encoding: str | None) -> Iterator[TextIO]:
+    if encoding and Path(file).expanduser().is_file() and _is_utf8(file):  # a pipe is read only once
+        encoding = None
     with _binary(file) as stream:
         start = stream.peek(_START)[:_START]
         for magic, cause in _NOT_TEXT.items():

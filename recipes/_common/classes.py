@@ -41,7 +41,7 @@ def agree(ranks: Sequence[RankClasses], trains: bool, declared: list[str]) -> tu
 
     Args:
         ranks: The classes of each rank.
-        trains: The classes are for training, so each needs images for that.
+        trains: The classes are for training, so those that only testing has are none of them.
         declared: All classes as the data set numbers them, if it does.
 
     Raises:
@@ -62,30 +62,36 @@ def agree(ranks: Sequence[RankClasses], trains: bool, declared: list[str]) -> tu
     notes = (
         [f"only testing has the class(es) {listed(map(repr, tested))}: the model will not know them"] if tested else []
     )
+    if untrained:  # they are rare, or replicas that are no ranks of this Trainer train them
+        notes.append(f"only validation has the class(es) {listed(map(repr, untrained))}")
+    found = {*trained, *untrained}
     if given is not None:
-        if unknown := sorted({*trained, *untrained} - set(given)):
+        if unknown := sorted(found - set(given)):
             raise InputError(f"--data.classes does not list {listed(map(repr, unknown))}")
-        if untrained:  # replicas that are no ranks of this Trainer may train them
-            notes.append(f"only validation has the class(es) {listed(map(repr, untrained))}")
         return given, notes
     spelled: dict[str, str] = {}
-    for label in sorted(trained):
+    for label in sorted(found):
         other = spelled.setdefault(_plain(label), label)
         if other == label:
             continue
         if not any({other, label} <= own.labels for own in ranks):
             raise InputError(f"ranks spell a class {other!r} and {label!r}: rename one, or list both in --data.classes")
         if trains and not declared:
-            raise InputError(f"a class is spelled {other!r} and {label!r}: rename one, or {as_classes(trained)}")
-    if untrained and not declared:
-        near = spelled.get(_plain(untrained[0]))
-        advice = f"training spells it {near!r}; rename one" if near else f"correct it, or {as_classes(everywhere)}"
-        raise InputError(f"only validation has the class {untrained[0]!r}: {advice}")
+            raise InputError(f"a class is spelled {other!r} and {label!r}: rename one, or {as_classes(found)}")
+    if untrained and not declared and not any(trained.intersection(own.val) for own in ranks):
+        doubt = f"validation has the classes {listed(map(repr, untrained), 3)}, and none of those of training"
+        raise InputError(f"{doubt}: rename them, or {as_classes(found)}")
     if trains and not declared:
-        refuse_doubts(doubts(sorted(trained), any(own.has_cells for own in ranks)))
+        refuse_doubts(doubts(sorted(found), any(own.has_cells for own in ranks)))
     if trains:
         notes += notes_about_absent(declared, trained)
-    return declared or in_order(trained), notes
+    return declared or in_order(found), notes
+
+
+def with_one_example(counts: Mapping[str, int]) -> str:
+    """Continue a line about the classes with the rarest ones, which may also be typos."""
+    rare = [repr(name) for name in sorted(counts) if counts[name] == 1]
+    return f"; {len(rare):,} with one example: {listed(rare)}" if rare else ""
 
 
 def shares_differ(ranks: Sequence[Mapping[str, int]]) -> bool:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterable, Mapping, Sequence
+from operator import itemgetter
 from typing import Any
 
 import torch
@@ -22,13 +24,16 @@ from lightning_dopt.lightning import (
 )
 from lightning_dopt.strategies.link import has_other_machines
 
-from .data_sharing import can_compare, has_unseen_replicas
+from .data_sharing import can_compare, gather, has_unseen_replicas
 from .errors import InputError
 from .resuming import another_run, compare
-from .wording import listed
+from .wording import listed, warn
 
 METRIC = "may_have_seen_held_out"
 """Is logged as 1 with the scores of a model that has the mark of :mod:`lightning_dopt.export.division`."""
+FRACTION = "--data.val_fraction"
+BY_COUNT = "began_by_count"
+"""The entry of a data module's state for a run that 0.9.0 or an earlier release has begun. Their own states lack it."""
 
 
 class History:
@@ -102,9 +107,19 @@ class History:
 
 
 class DividedData(LightningDataModule):
-    """A data module that holds rows out by itself. Its module has a :class:`History`."""
+    """A data module that holds rows out by itself. Its module has a :class:`History`.
+
+    A row is held out if its own hash lies within the lowest ``val_fraction`` of all possible hashes, so no machine trains on
+    a row that another one scores. Only a run without other data makes exceptions, for a class or a split that would be empty.
+
+    A run of 0.9.0 or earlier has held out a number of rows, and has trained on all others. Its model is scored on the rows
+    that both rules hold out.
+    """
 
     allow_missing_shards = False
+    path: str
+    val_fraction: float
+    seed: int
 
     def __init__(self) -> None:
         super().__init__()
@@ -112,18 +127,40 @@ class DividedData(LightningDataModule):
         """The facts of the hosted run that this fit joins."""
         self.tested_split: str | None = None
         """After the ``setup`` of a test: ``test``, ``val``, or ``all`` for files that are tested as a whole."""
+        self._is_alone = True
+        """Whether no other rank or machine may have other data."""
+        self._began_by_count = False
+        """Whether the run has held out a number of rows before."""
+        self._rule: dict[str, Any] = {}
+        """The run's values of :meth:`_own_rule`."""
+        self._missing: list[str] = []
 
     def training_sets(self) -> set[str]:
         """After ``setup``: return the hash of each distinct training set of the ranks; none if unknown. Collective."""
         raise NotImplementedError
 
+    def _own_rule(self) -> dict[str, Any]:
+        """Return the options that decide which hashes are held out."""
+        return {FRACTION: self.val_fraction}
+
+    def _of_rule(self, option: str) -> Any:
+        return (self._rule or self._own_rule())[option]
+
+    def _score_by_count(self) -> None:
+        """Leave the rows out of validation that a run of 0.9.0 has trained on. Collective."""
+        raise NotImplementedError
+
     def _refuse_missing(self, missing: Mapping[str, Sequence[str]], uses: Iterable[str]) -> None:
         """Stop if shards for these uses are missing, unless other machines may have them."""
-        names = [name for use in uses for name in missing.get(use, ())]
-        has_others = self.trainer is not None and (self.trainer.num_nodes > 1 or has_unseen_replicas(self.trainer))
-        if names and not (has_others or self.allow_missing_shards):
-            advice = "add them, or pass --data.allow_missing_shards true"
-            raise InputError(f"{len(names):,} shard(s) are missing: {listed(names, 3)}; {advice}")
+        if self.allow_missing_shards or has_unseen_replicas(self.trainer):
+            return
+        self._missing = [name for use in uses for name in missing.get(use, ())]
+        if self.trainer is None or self.trainer.num_nodes == 1:
+            _refuse_shards(self._missing)
+
+    def _refuse_missing_on_all_nodes(self) -> None:
+        """Stop if all ranks have missed a shard in :meth:`_refuse_missing`. Collective."""
+        _refuse_shards(sorted(set.intersection(*map(set, gather(self.trainer, self._missing)))))
 
     def _require_comparable(self, what: str, option: str) -> None:
         if not can_compare(self.trainer):
@@ -143,21 +180,50 @@ class DividedData(LightningDataModule):
         return getattr(module, "history", None) or History()
 
     def _look_at_run(self, stage: str) -> None:
-        """Read the facts of a hosted run, which a machine may join without a checkpoint. Collective."""
+        """Agree with the other ranks on what is held out, and read the facts of a hosted run. Collective."""
         trainer: Any = self.trainer
         self.facts_of_run = None
+        paths, rules = zip(*gather(trainer, (os.path.abspath(self.path), self._own_rule())), strict=True)
+        has_others = trainer is not None and (trainer.num_nodes > 1 or has_unseen_replicas(trainer))
+        self._is_alone = not has_others and len(set(paths)) == 1
+        self._rule = max(rules, key=itemgetter(FRACTION))
         if stage != "fit" or trainer is None or trainer.datamodule is not self:
             return
+        self._began_by_count = False
         # A subclass may keep the entry out of its facts, and its new runs would then count as those of other rules.
         if division.RECIPE in self.shared_facts():
             self.facts_of_run = trainer.strategy.stored_facts()
         if self.facts_of_run is not None:
             self._history.join(division.of_hosted_run(self.facts_of_run))
+            self._began_by_count = FRACTION not in self.facts_of_run
+            self._rule = {option: self.facts_of_run.get(option, own) for option, own in self._rule.items()}
+        if self._rule != self._own_rule():
+            shown = listed(f"{option} {value}" for option, value in self._rule.items())
+            warn(f"all machines hold out by the same rule, so this one uses the run's {shown}")
+
+    def _load_rule(self, state_dict: Mapping[str, Any]) -> None:
+        """Take from a checkpoint how its run began. Collective."""
+        if state_dict.get(BY_COUNT, True):
+            self._began_by_count = True
+            self._score_by_count()
+
+    def _may_be_of_update(self, state_dict: Mapping[str, Any]) -> bool:
+        """Check whether the rules of the readers may have changed the rows, which the user cannot restore."""
+        trainer: Any = self.trainer
+        is_older = BY_COUNT not in state_dict and not trainer.lightning_module.resume.is_finished
+        return bool(state_dict.get("other_rules") or is_older)
 
     def shared_facts(self) -> dict[str, Any]:
-        """Return the mark for a new hosted run. A machine that joins repeats the run's entries, which never change."""
+        """Return the mark and the rule for a new hosted run. A machine that joins repeats the run's entries."""
         if self.trainer is None or not has_other_machines(self.trainer):
             return {}
         if self.facts_of_run is None:
-            return {division.RECIPE: {"format": FORMAT, division.MARK: self._history.mark}}
-        return {name: value for name, value in self.facts_of_run.items() if name.startswith("lightning_dopt.")}
+            return {division.RECIPE: {"format": FORMAT, division.MARK: self._history.mark}, **self._rule}
+        own = self.facts_of_run.items()
+        return {name: value for name, value in own if name.startswith("lightning_dopt.") or name in self._rule}
+
+
+def _refuse_shards(names: Sequence[str]) -> None:
+    if names:
+        advice = "add them, or pass --data.allow_missing_shards true"
+        raise InputError(f"{len(names):,} shard(s) are missing: {listed(names, 3)}; {advice}")

@@ -18,8 +18,6 @@ _NUMBER = re.compile(r"[-+]?\d+([.,]\d+)?([eE][-+]\d+)?%?")
 _ENTRY = r"""(?:'[^']*'|"[^"]*"|-?[\d.]+)"""
 _LIST = re.compile(rf"\[\s*(?:{_ENTRY}(?:[,\s]+{_ENTRY})*\s*)?\]")
 """A list in a cell of a table, as Python, numpy and JSON write it."""
-_PASTED = 30
-"""The classes that advice spells out."""
 _OWN_MODULE = "for that task, train your own LightningModule with any strategy"
 
 
@@ -86,8 +84,6 @@ def notes_about_absent(classes: Sequence[str], trained: Collection[str]) -> list
 
 def as_classes(classes: Collection[str]) -> str:
     """Return the advice that keeps some labels as classes."""
-    if len(classes) > _PASTED:
-        return "list all classes in --data.classes"
     return f"pass {option('classes', in_order(classes))}"
 
 
@@ -101,11 +97,11 @@ def doubts(classes: Sequence[str], are_cells: bool = True) -> list[str]:
         numbers = [name for name in classes if _NUMBER.fullmatch(name)]
         scores = [name for name in numbers if re.search("[.,%]", label_name(name))]
         lists = sorted({*_separated(classes), *_spaced(classes)})
-        names = sorted(set(classes) - {*numbers, *lists, *unlabeled}) if len(numbers) > 1 else []
+        names = sorted(set(classes) - {*numbers, *lists, *unlabeled})
         kinds |= {
             f"look like scores, and this recipe does not do regression ({_OWN_MODULE})": scores,
             f"look like lists, and a row can have only one label ({_OWN_MODULE})": lists,
-            "are names, while others are numbers": names,
+            "may name the classes that other rows number": names if len(names) == len(numbers) > 1 else [],
         }
     advice = f"if they are classes, {as_classes(classes)}"
     return [f"the label(s) {listed(map(repr, found))} {what}; {advice}" for what, found in kinds.items() if found]
@@ -118,6 +114,8 @@ def _separated(classes: Sequence[str]) -> list[str]:
     found = []
     for name, own in parts.items():
         is_shared = own & parts.keys() or all(counts[part] > 1 for part in own)
+        if "/" in name:  # billing/refund is a kind of billing
+            is_shared = own <= parts.keys()
         if len(own) > 1 and (is_shared or "|" in name or _LIST.fullmatch(name)):
             found.append(name)
     return found

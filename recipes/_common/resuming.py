@@ -28,6 +28,7 @@ from .data_sharing import can_compare, gather
 from .errors import InputError
 
 _STRATEGY = "--trainer.strategy"
+_LIMIT = "--trainer.limit_train_batches"
 _LONGEST = 60
 """Characters of a value in a message."""
 
@@ -50,9 +51,14 @@ def compare(trainer: Any, before: Mapping[str, Any], now: Mapping[str, Any], may
         difference = f"{option} {_shown(before.get(option))}, not {_shown(now[option])}"
         if option not in may_change:
             raise another_run(trainer, difference)
-        if not (module.allow_changes or os.environ.get(launcher.ALLOW_CHANGES)):
+        if not allows_changes(trainer):
             raise another_run(trainer, difference, can_continue=True)
         module.resume.changes[option] = _shown(before.get(option)), _shown(now[option])
+
+
+def allows_changes(trainer: Any) -> bool:
+    """Check whether the user lets this fit differ from the run that it resumes."""
+    return bool(trainer.lightning_module.allow_changes or os.environ.get(launcher.ALLOW_CHANGES))
 
 
 def another_run(trainer: Any, difference: str, *, can_continue: bool = False) -> InputError:
@@ -99,6 +105,8 @@ class Resume:
         """How to start a new run. ``dopt fit`` knows that more exactly."""
         self.expected: str | None = None
         """Under ``dopt fit``: the value of ``--ckpt_path``, and then the checkpoint that it means."""
+        self.is_finished = False
+        """Whether the checkpoint has all the steps or epochs that this fit asks for."""
         self._groups: list[list[dict[str, Any]]] = []
 
     def look_ahead(self, module: Any, last: str) -> None:
@@ -126,10 +134,13 @@ class Resume:
             )
 
     def load(self, module: Any, checkpoint: Mapping[str, Any], keeps_format: bool = True) -> None:
-        """Compare the conversion to low rank, and the options that only the command line knows."""
+        """Compare the conversion to low rank, the length of an epoch, and the options that only the command line knows."""
         stored = checkpoint.get(RECIPE, {})
         self.earlier = dict(stored.get("earlier", {}))
         _compare_conversion(module, checkpoint)
+        if "loops" in checkpoint:
+            self.is_finished = _is_finished(module.trainer, checkpoint)
+            self._compare_epochs(module.trainer, stored)
         now = _of_command(module)
         if now is None:
             return
@@ -147,9 +158,18 @@ class Resume:
         if _STRATEGY in self.changes and "loops" in checkpoint:  # the loader may be of another kind
             checkpoint["loops"]["fit_loop"]["state_dict"].pop("combined_loader", None)
 
+    def _compare_epochs(self, trainer: Any, stored: Mapping[str, Any]) -> None:
+        """Refuse to take the short epochs of a trial for whole ones."""
+        limits = stored.get("limit", _limit_of(trainer)), _limit_of(trainer)
+        are_idle = all(each is None or (isinstance(each, int) and each > stored.get("batches", 0)) for each in limits)
+        if not are_idle or has_other_machines(trainer):  # there a machine has only a part of the batches
+            compare(trainer, {_LIMIT: limits[0]}, {_LIMIT: limits[1]}, [] if self.is_finished else [_LIMIT])
+
     def save(self, module: Any, checkpoint: dict[str, Any]) -> None:
         """Add what :meth:`load` needs."""
         checkpoint[RECIPE] = {"format": FORMAT, "command": _of_command(module), "earlier": dict(self.earlier)}
+        if (trainer := module._trainer) is not None:
+            checkpoint[RECIPE] |= {"limit": _limit_of(trainer), "batches": trainer.num_training_batches}
 
     def card_options(self, module: Any) -> dict[str, Any]:
         """Return the rows of the model card for the command, the conversion, and the options that have changed."""
@@ -179,6 +199,16 @@ class Resume:
         self.earlier[f"until step {step}"] = ", ".join(f"{option} {old}" for option, (old, _) in changes.items())
         listed = "; ".join(f"{option} {new}, not {old}" for option, (old, new) in changes.items())
         rank_zero_warn(f"from step {step} on, the run continues with {listed}")
+
+
+def _limit_of(trainer: Any) -> float | None:
+    limit: float = trainer.limit_train_batches
+    return None if isinstance(limit, float) and limit == 1 else limit
+
+
+def _is_finished(trainer: Any, checkpoint: Mapping[str, Any]) -> bool:
+    epochs = checkpoint["loops"]["fit_loop"]["epoch_progress"]["current"]["processed"]
+    return bool(0 < trainer.max_steps <= checkpoint["global_step"] or 0 < (trainer.max_epochs or 0) <= epochs)
 
 
 def peek(path: str) -> dict[str, Any] | None:

@@ -1,11 +1,16 @@
-"""Find the files in and next to the data that may list its splits, although no reader has followed them."""
+"""Find the files in and next to the data that may list its splits, although no reader has followed them.
+
+A file next to the data may belong to any other set. It counts only if its entries are paths of these very files.
+"""
 
 from __future__ import annotations
 
 import glob
 import os
 import re
+import unicodedata
 from collections.abc import Callable, Collection, Iterable
+from functools import cached_property
 from pathlib import Path
 
 from lightning_dopt.files import FileError, read_bytes, suffix
@@ -38,62 +43,86 @@ def split_of_list(file: Path) -> str | None:
     return split_of(re.sub(rf"(?i)({_LIST})\d*$", "", file.stem))
 
 
+class Paths:
+    """The paths that lead to some files. Bare numbers and words do not, since other sets have the same.
+
+    Args:
+        root: A folder.
+        names: The paths of the files below it.
+    """
+
+    def __init__(self, root: Path, names: Iterable[str]) -> None:
+        self._top = os.path.basename(os.path.abspath(root)).casefold()
+        self._names = {name.casefold() for name in names}
+        self._names |= {name.rpartition(".")[0] for name in self._names if "/" in name}
+
+    @cached_property
+    def _ends(self) -> set[str]:
+        """The paths from inner folders, such as ``images/``."""
+        inner = (name.split("/") for name in self._names if name.count("/") > 1)
+        return {"/".join(parts[start:]) for parts in inner for start in range(1, len(parts) - 1)}
+
+    def __contains__(self, entry: str) -> bool:
+        path = unicodedata.normalize("NFC", entry).casefold().replace("\\", "/").strip().removeprefix("./").lstrip("/")
+        paths = {path, f"/{path}".partition(f"/{self._top}/")[2]}
+        return not self._names.isdisjoint(paths) or ("/" in path and path in self._ends)
+
+    def are_listed_in(self, entries: Collection[str]) -> bool:
+        """Check for a path with a folder, or for mostly names of these files."""
+        own = [entry for entry in entries if entry in self]
+        return 2 * len(own) > len(entries) or any("/" in entry or "\\" in entry for entry in own)
+
+
 def beside(root: Path) -> list[Path]:
-    """Return the files next to a file or folder, and those in neighbors such as ``meta/``."""
+    """Return the files next to a folder, and those in neighbors such as ``meta/``."""
     parent = root.parent if root.name not in ("", "..") else root / ".."
     neighbors = [name for name in glob.glob("*", root_dir=parent) if name != root.name]
-    patterns = [
-        f"{glob.escape(name)}/{below}" for name in filter(_NEIGHBOR.fullmatch, neighbors) for below in ("*", "*/*")
-    ]
+    patterns = [f"{glob.escape(name)}/*" for name in filter(_NEIGHBOR.fullmatch, neighbors)]
     patterns += [f"{glob.escape(name)}/*.txt" for name in neighbors if _holds_out(name) and not split_of(root.name)]
     names = neighbors + [name for pattern in patterns for name in glob.glob(pattern, root_dir=parent)]
     return [parent / name for name in sorted(names) if _may_list(name) and os.path.isfile(parent / name)]
 
 
-def lists_above(root: Path, is_example: Callable[[str], object]) -> list[Path]:
-    """Return the files next to a folder, or next to any above it, that are named for held-out data and name its examples."""
-    root = Path(os.path.abspath(root))
-    own = split_of(root.name)
+def unread_beside(files: Iterable[Path], paths: Callable[[], Paths]) -> list[Path]:
+    """Return the files next to the data that have splits, and paths of the data."""
 
-    def names_example(file: Path, word: str) -> object:
-        if os.path.exists(file.parent / word):
-            return root in Path(os.path.abspath(file.parent / word)).parents
-        return not own and is_example(word)  # the images of another split may have the same names
+    def has_splits(file: Path) -> bool:
+        words = set(_words_in(file) or ())
+        entries = [word for word in words if "/" in word or "." in word]
+        return bool(entries) and _names_splits(file, words) and paths().are_listed_in(entries)
 
-    if own in ("val", "test"):
-        return []
-    near = (file for folder in (root, *root.parents)[:-1] for file in beside(folder) if root not in file.parents)
-    named = (
-        file for file in near if split_of_list(file) in ("val", "test") or (not own and _OF_SPLITS.fullmatch(file.stem))
-    )
-    return [file for file in candidates(named) if any(names_example(file, word) for word in _words_in(file) or ())]
+    return list(filter(has_splits, candidates(files)))
 
 
-def unread_lists(inside: Collection[Path], near: Iterable[Path], are_data: Callable[[set[str]], object]) -> list[Path]:
-    """Return the files that may have splits: by their names, or since they list data next to the name of a split.
+def unread_lists(files: Collection[Path], are_data: Callable[[set[str]], object], by_name: bool) -> list[Path]:
+    """Return the files among the data that may have splits, since they list data next to the name of a split.
 
     Args:
-        inside: Files among the data.
-        near: Files next to it.
+        files: The files.
         are_data: Checks whether the words of a file name examples.
+        by_name: A name such as ``splits.txt`` is enough, since no example has it.
     """
-    named = names_of_splits(file.stem for file in inside if _may_list(str(file)))
+    named = names_of_splits(file.stem for file in files if by_name and _may_list(str(file)))
     is_pair = len(set(named.values())) > 1
 
     def may_have_splits(file: Path) -> bool:
-        is_named = bool(_OF_SPLITS.fullmatch(file.stem)) or (is_pair and file.stem in named and file in inside)
+        is_named = bool(_OF_SPLITS.fullmatch(file.stem)) or (is_pair and file.stem in named)
         words = _words_in(file)
-        if words is None or (is_named and file in inside):
+        if words is None or (is_named and by_name):
             return is_named
-        kinds = {word: kind for word in set(words) if word.isalpha() and (kind := split_of(word, alone=True))}
-        words = [word for word in words if word not in kinds]
-        if is_named and 2 * sum(map(str.isdigit, words)) > len(words):  # the numbers of rows
+        entries = [word for word in words if not (word.isalpha() and split_of(word, alone=True))]
+        if is_named and 2 * sum(map(str.isdigit, entries)) > len(entries):  # the numbers of rows
             return True
-        of_name = {split_of_list(file), split_of(file.parent.name, alone=True)}
-        holds_out = of_name & {"val", "test"} or "test" in kinds.values() or len(set(kinds.values())) > 1
-        return bool((is_named or holds_out) and are_data(set(words)))
+        return _names_splits(file, set(words)) and bool(are_data(set(entries)))
 
-    return list(filter(may_have_splits, candidates({*inside, *near})))
+    return list(filter(may_have_splits, candidates(files)))
+
+
+def _names_splits(file: Path, words: Iterable[str]) -> bool:
+    """Check whether a file holds something out, by its name, its folder or its words."""
+    kinds = {split_of(word, alone=True) for word in words if word.isalpha()} - {None}
+    is_named = split_of_list(file) in ("val", "test") or _holds_out(file.parent.name) or _OF_SPLITS.fullmatch(file.stem)
+    return bool(is_named) or "test" in kinds or len(kinds) > 1
 
 
 def candidates(files: Iterable[Path]) -> list[Path]:

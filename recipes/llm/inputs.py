@@ -27,6 +27,8 @@ from .finetune.messages import as_text, normalized
 from .finetune.records import Chat, Columns, ColumnsError, Text
 from .finetune.template import plain_template
 
+_ANSWER = "stand-in for the answer"
+
 
 class _Input(NamedTuple):
     row: Row
@@ -67,7 +69,7 @@ class _TextColumns(_InputColumns):
     @override
     def fit(self, names: Iterable[str]) -> list[str]:
         if self.names is not None:
-            return super().fit(names)
+            return self.names if super().fit(names) == self.names else []
         return LabeledColumns(None).fit([*names, "label"])[:-1]
 
     @override
@@ -81,13 +83,15 @@ class _PromptColumns(_InputColumns):
 
     @override
     def fit(self, names: Iterable[str]) -> list[str]:
+        if self.names is not None:
+            return Columns([*self.names, _ANSWER]).fit([*names, _ANSWER])[:-1]
         return super().fit([*names, "completion"])[:1]
 
     @override
     def content(self, row: Row) -> Any:
         """Read the row as training does, with a stand-in for its answer, and remove the last answer."""
-        names = None if self.names is None else [self.names[0], "completion"]
-        record = Columns(names).record({**row, "completion": "?"})
+        names = None if self.names is None else [*self.names, _ANSWER]
+        record = Columns(names).record({**row, "completion" if names is None else _ANSWER: "?"})
         if not isinstance(record, Chat):
             return record
         messages = list(record.messages)
@@ -208,9 +212,9 @@ class PromptInputs(_FileInputs):
 
     Args:
         path: A file, a folder, a pattern, or a list of these.
-        columns: The column with prompts or chats; ``None`` recognizes the usual names.
+        columns: The column with chats, or those of the prompt; ``None`` recognizes the usual names.
         batch_size: Prompts in a batch.
-        encoding: Encoding of files without a byte order mark.
+        encoding: Encoding of the files that are not UTF-8 and have no byte order mark.
         max_new_tokens: The longest answer; at most half of the model's context.
     """
 

@@ -63,6 +63,8 @@ class Folder:
     """The image at each place of ``looks``."""
     declared: list[str] = field(default_factory=list)
     """All classes as the data set numbers them, if it does."""
+    disputed: set[str] = field(default_factory=set)
+    """The images that the tables give several classes."""
     warnings: list[str] = field(default_factory=list)
     """What the user should know, although the labels and the splits are clear."""
     left_out: dict[str, list[str]] = field(default_factory=dict)
@@ -170,7 +172,7 @@ def scan(root: Path, rules: Rules, account: Account | None = None) -> Folder:
     for name, (split, label) in zip(names, places, strict=True):
         if label is None:
             reason = "without a class in a table" if folder.tables else "outside the classes or the lists of splits"
-            folder.leave_out(reason, files[name])
+            folder.leave_out("with several classes in a table" if name in folder.disputed else reason, files[name])
         elif use := uses[split]:
             folder.splits[use].append(Picture(label, name, str(files[name])))
     for pictures in folder.splits.values():
@@ -188,7 +190,8 @@ def places_of(
     """Return the split and the class of each image in a folder or its archive, below the first ``depth`` folders.
 
     The classes are those of the given table, else those of the folders. If these name fewer than two, tables among the
-    ``others`` do, which are files with their paths below the root. Any table or list there or next to the root may name splits.
+    ``others`` do, which are files with their paths below the root. Any table or list there may name splits, and so may one next to
+    the root that has the paths of its images.
     """
     account = folder.account
     kept = {name: name.rpartition("/")[0] for name in names if account.keeps(name)}
@@ -198,7 +201,7 @@ def places_of(
     metadata = {file for file in others if file.stem.lower() == "metadata" and suffix(file) in (".jsonl", ".parquet")}
     known = Tables(list(kept), others, rules.columns, account)
     given = [known.required(Path(rules.table).expanduser())] if rules.table else []
-    near = known.near(root, depth, metadata)
+    near = known.near(root, depth, metadata, given)
 
     of_folders = {split for split, _ in by_folder.values()}
     of_folders = of_folders if len(of_folders) > 1 else set()
@@ -249,17 +252,22 @@ def _name(path: Path, root: Path) -> str:
 
 def _by_tables(folder: Folder, known: Tables, tables: Sequence[LabelTable]) -> dict[str, layouts.Place]:
     found: dict[str, Row] = {}
+    disputes: dict[str, str] = {}
     for name, row in (pair for table in tables for pair in known.rows(table)):
         if name is None:
             folder.leave_out("that are listed in a table but do not exist", f"{row.file} ({row.place})")
         elif row.label:
             first = found.setdefault(name, row)
             if label_name(first.label) != label_name(row.label):
-                raise RefusalError(f"{row.place}: {name} has a different class in {first.place}")
+                disputes.setdefault(name, f"{row.place}: {name} has a different class in {first.place}")
             found[name] = row if row.split else first
+    if len(disputes) > max(1, len(found) // 10):
+        advice = "an image can have only one class; for tags or boxes, train your own LightningModule with any strategy"
+        raise RefusalError(f"{next(iter(disputes.values()))}, as have {len(disputes) - 1:,} more images; {advice}")
+    folder.disputed |= disputes.keys()
     folder.classes_from = listed(f"{table.file} ({table.key}, {table.label})" for table in folder.tables)
     splits = {name: split_of_path(name.split("/")[:-1], alone=True) for name in found}
-    return {name: (splits[name] or "train", row.label) for name, row in found.items()}
+    return {name: (splits[name] or "train", row.label) for name, row in found.items() if name not in disputes}
 
 
 def examine(folder: Folder, root: Path, check: bool, bits: int | None = None) -> None:

@@ -6,10 +6,13 @@ import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 from .images import PackedImages, Picture, hash_of, labels_of, select
+
+_SAMPLE = 500
 
 
 def contents(splits: Mapping[str, Sequence[Picture]], reads_all: bool) -> dict[str, np.ndarray]:
@@ -26,29 +29,63 @@ def contents(splits: Mapping[str, Sequence[Picture]], reads_all: bool) -> dict[s
     return {split: np.fromiter(map(number, own), np.uint64, len(own)) for split, own in splits.items()}
 
 
-def draws(images: Sequence[Picture], content: np.ndarray, seed: int) -> tuple[np.ndarray, np.ndarray]:
-    """Draw a number for each image and for its class, from the :func:`contents` alone: no name or order matters."""
-    of_images = content * np.uint64(hash_of(str(seed).encode()) | 1)
+def draws(content: np.ndarray, seed: int) -> np.ndarray:
+    """Draw a number for each image, from the :func:`contents` alone: no name or order matters."""
+    return content * np.uint64(hash_of(str(seed).encode()) | 1)
+
+
+def by_threshold(images: Sequence[Picture], draws: np.ndarray, fraction: float, keeps_classes: bool) -> np.ndarray:
+    """Mark the images with low :func:`draws`. With ``keeps_classes``, a class that would lose all loses none."""
+    held = draws < np.uint64(int(fraction * 2**64))
+    if not keeps_classes:
+        return held
     names, labels = labels_of(images)
-    of_classes = np.zeros(len(names), np.uint64)
-    np.maximum.at(of_classes, labels, of_images)
-    return of_images, of_classes.argsort(kind="stable").argsort()[labels]
+    is_lost = np.bincount(labels[~held], minlength=len(names)) == 0
+    return np.asarray(held & ~_is_among(draws, draws[is_lost[labels]]))
 
 
-def held_out(draws: np.ndarray, labels: np.ndarray, fraction: float, content: np.ndarray) -> np.ndarray:
+def by_count(images: Sequence[Picture], draws: np.ndarray, fraction: float) -> np.ndarray:
     """Mark a fraction of each class, by the lowest :func:`draws`.
 
     Each class keeps an image for training. What rounding takes from one class, the next one gives. Images with equal
-    ``content`` count as one, and stay together unless nothing could be held out then.
+    draws count as one, and stay together unless nothing could be held out then.
     """
+    names, labels = labels_of(images)
+    of_classes = np.zeros(len(names), np.uint64)
+    np.maximum.at(of_classes, labels, draws)
+    labels = of_classes.argsort(kind="stable").argsort()[labels]
     order = np.lexsort((draws, labels))
     # The first name stands for its copies, so that an image with many is not likelier to be held out.
-    _, firsts = np.unique(content, return_index=True)
-    firsts = firsts[~_is_among(content[firsts], _with_several_labels(labels, content))]
+    _, firsts = np.unique(draws, return_index=True)
+    firsts = firsts[~_is_among(draws[firsts], _with_several_labels(labels, draws))]
     chosen = _first_of_each_class(order[np.isin(order, firsts)], labels, fraction)
     if chosen:
-        return _is_among(content, content[chosen])
+        return _is_among(draws, draws[chosen])
     return np.isin(np.arange(len(draws)), _first_of_each_class(order, labels, fraction))
+
+
+class Sample:
+    """Tells whether a training set is an earlier one with further images.
+
+    Args:
+        images: The training set.
+        draws: Their :func:`draws`, if images were held out of them. Those that are trained on as an exception are the lowest.
+    """
+
+    def __init__(self, images: Sequence[Picture], draws: np.ndarray | None) -> None:
+        if draws is None and isinstance(images, PackedImages):
+            draws = images.entries["hash"]
+        elif draws is None:
+            keys = (hash_of(os.fsencode(f"{image.name}\0{os.path.getsize(image.file)}")) for image in images)
+            draws = np.fromiter(keys, np.uint64, len(images))
+        self._keys = draws
+        lowest = np.partition(draws, _SAMPLE)[:_SAMPLE] if len(draws) > _SAMPLE else draws
+        self.state: dict[str, Any] = {"size": len(images), "keys": lowest.astype(np.int64).tolist()}
+        """The number of the images, and the hashes of some."""
+
+    def has(self, state: Mapping[str, Any]) -> bool:
+        """Check that this set has the images of a :attr:`state`."""
+        return bool(_is_among(np.array(state["keys"], np.int64).astype(np.uint64), self._keys).all())
 
 
 def _is_among(hashes: np.ndarray, others: np.ndarray) -> np.ndarray:

@@ -71,6 +71,8 @@ class LabelTable:
         self.key, self.label = self._named(table.header)
         self.fitting: list[str] = []
         """The columns whose values name the images best."""
+        self.entries: list[str] = []
+        """The first cells in the column of the files."""
         if images:
             sample = list(islice(table.rows, _SAMPLE if self.has_header else None))
             table.rows = chain(sample, table.rows)
@@ -109,6 +111,7 @@ class LabelTable:
         )
         if self.fitting and not is_settled:
             self.key = self.fitting[0]
+        self.entries = [row.get(self.key or "", "") for row in rows]
         if self.key == "0" and self._columns is None and not all(split_of(row.get("1", "train")) for row in rows):
             self.label = "1"
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import chain
@@ -25,7 +26,7 @@ from lightning_dopt.tools import check_float, check_int
 
 from .._common import resuming
 from .._common.account import Account, refuse_doubts
-from .._common.classes import RankClasses, agree, shares_differ
+from .._common.classes import RankClasses, agree, shares_differ, with_one_example
 from .._common.classifier import build_network, has_all, stored_classes
 from .._common.continuing import SkippingTrained, continuing, loader_class
 from .._common.data_sets import hub
@@ -40,7 +41,7 @@ from .._common.data_sharing import (
 from .._common.data_weights import DataWeights, id_of_file
 from .._common.errors import InputError
 from .._common.given_classes import spelled
-from .._common.history import DividedData
+from .._common.history import BY_COUNT, FRACTION, DividedData
 from .._common.labels import as_declared, common_order, label_name
 from .._common.loading import default_workers, start_method
 from .._common.splits import NO_TEST_SPLIT, split_of
@@ -53,6 +54,7 @@ from .sheet import contact_sheet
 
 _DRAWN = 40
 """Classes on a contact sheet."""
+_SEED = "--data.seed"
 
 
 class PictureFolder(DividedData):
@@ -64,7 +66,7 @@ class PictureFolder(DividedData):
     Args:
         path: A folder, parquet files or tar shards, also as a pattern, or a data set of the hub. Each rank may name its own.
         batch_size: Images per rank and step.
-        val_fraction: Fraction held out for validation, unless there is a ``val`` folder.
+        val_fraction: About this share is held out for validation, each image by its own hash, unless there is a ``val`` folder.
         classes: Names of all classes, in the order of their labels. ``None`` takes the data set's order, or sorts them.
         min_crop: Training sees random crops, of at least this part of an image's area.
         flip: Mirror half of the images in training; turn it off for text and digits.
@@ -89,7 +91,7 @@ class PictureFolder(DividedData):
         split: Its split for training, such as ``train[:1000]``.
         val_split: Its split for validation; ``None`` takes one that is named so.
         split_by: The column that has the splits, a pattern of the lists that do, or ``none``. ``None`` recognizes them.
-        allow_missing_shards: Use the shards that are there. Otherwise missing ones stop a run on a single machine.
+        allow_missing_shards: Use the shards that are there. Otherwise one that no node has stops a run, unless it is hosted.
     """
 
     def __init__(
@@ -166,6 +168,10 @@ class PictureFolder(DividedData):
         """This rank's images for ``train``, ``val`` and ``test``, after ``setup``."""
         self._shares: dict[str, Shares] = {}
         self._fingerprints: dict[str, str] = {}
+        self._drawn: tuple[Sequence[Picture], np.ndarray, np.ndarray] | None = None
+        """The images that validation was taken from, their draws, and whether each is scored."""
+        self._samples: list[dict[str, Any]] = []
+        """The ``state`` of the :class:`holdout.Sample` of each training set."""
         self._stored: list[str] = []
         """The classes of the run that this fit continues, or of the export that is evaluated."""
 
@@ -176,6 +182,8 @@ class PictureFolder(DividedData):
         self._look_at_run(stage)
         self._stored = stored_classes(self, stage) if stage == "fit" else self._classes_of_model()
         folder = self._find(stage)
+        if self._began_by_count:
+            self._score_by_count()
         if self.trainer is None or self.trainer.local_rank == 0:  # a warning would be shown on the first node only
             for note in folder.notes() + folder.warnings:
                 print(f"warning: {printable(note)}", file=sys.stderr)
@@ -195,7 +203,11 @@ class PictureFolder(DividedData):
 
     def _find(self, stage: str) -> Folder:
         folder, fingerprints = on_every_rank(self.trainer, lambda: self._read(stage))
+        self._refuse_missing_on_all_nodes()
         self.splits = folder.splits
+        if stage == "fit":
+            samples = gather(self.trainer, (fingerprints["train"], self._sample.state))
+            self._samples = list(dict(samples).values())
         if stage == "test" and not any(gather(self.trainer, bool(self.splits["test"]))):
             for by_split in (self.splits, fingerprints, self._origins):
                 by_split["test"] = by_split["val"]  # type: ignore[assignment]
@@ -264,12 +276,14 @@ class PictureFolder(DividedData):
             folders.examine(folder, root, self.check, self._given_bits)
         splits = folder.splits
         self._origins = {split: _origin(pictures, folder) for split, pictures in splits.items()}
-        self._hold_out(folder, tested)
+        draws = self._hold_out(folder, tested)
         if stage == "fit" and not splits["train"]:
             place = "files that are named so" if self._is_packed else "train/CLASS/"
             other = "val" if splits["val"] else "test"
             advice = f"; to train on the others, pass --data.split {other}" if splits[other] else ""
             raise RefusalError(f"--data.path {self.path}: no images for training in {place}{advice}")
+        if stage == "fit":
+            self._sample = holdout.Sample(splits["train"], draws)
         if stage == "fit" and self.weights is not None:
             keys = (id_of_file(image.file, image.label) for image in splits["train"])
             splits["train"] = DataWeights(self.weights).resampled(splits["train"], keys)
@@ -307,21 +321,43 @@ class PictureFolder(DividedData):
                 return holdout.contents(folder.splits, reads_all=True)["test"]
         return np.zeros(0, np.uint64)
 
-    def _hold_out(self, folder: Folder, tested: np.ndarray) -> None:
-        """Leave out the copies of held-out images, and make a validation split unless there is one."""
+    def _own_rule(self) -> dict[str, Any]:
+        return super()._own_rule() | {_SEED: self.seed}
+
+    def _hold_out(self, folder: Folder, tested: np.ndarray) -> np.ndarray | None:
+        """Leave out the copies of held-out images. Unless there is a validation split, make one, and return the other draws."""
         splits = folder.splits
-        holds_out = bool(self.val_fraction and splits["train"] and not splits["val"])
+        fraction = self._of_rule(FRACTION)
+        holds_out = bool(fraction and splits["train"] and not splits["val"])
         content = holdout.contents(splits, reads_all=holds_out or tested.size > 0)
         folder.leave_out_copies(content, tested)
+        self._drawn = trained = None
         if holds_out and splits["train"]:
             images, numbers = splits["train"], content["train"]
-            draws = holdout.draws(images, numbers, self.seed)
-            held = holdout.held_out(*draws, self.val_fraction, numbers)
-            for split, chosen in (("train", ~held), ("val", held)):
+            draws = holdout.draws(numbers, self._of_rule(_SEED))
+            held = scored = holdout.by_threshold(images, draws, fraction, keeps_classes=self._is_alone)
+            if not held.any():
+                held = holdout.by_count(images, draws, fraction)
+                scored = held & self._is_alone
+            for image in select(images, held & ~scored):  # a test may score them
+                folder.leave_out("that are held out, but too few for the validation of several machines", image.file)
+            for split, chosen in (("train", ~held), ("val", scored)):
                 splits[split] = select(images, chosen)
                 content[split] = numbers[chosen]
-            self._origins["val"] = "some of each class" if splits["val"] else "none"
+            self._drawn = images, draws, scored
+            trained = draws[~held]
+            self._origins["val"] = "held out from the training data" if splits["val"] else "none"
         folder.warnings += holdout.warnings_about_copies(splits, content)
+        return trained
+
+    def _score_by_count(self) -> None:
+        """See :class:`DividedData`."""
+        for use in ["val", "test"] if self.tested_split == "val" else ["val"]:
+            if self._drawn is not None:
+                images, draws, scored = self._drawn
+                self.splits[use] = select(images, scored & holdout.by_count(images, draws, self.val_fraction))
+                self._fingerprints[use] = folders.fingerprint(self.splits[use])
+            self._shares[use] = Shares(self.trainer, self._fingerprints[use], len(self.splits[use]))
 
     def shared_facts(self) -> dict[str, Any]:
         """Return what all sites must agree on, by the option that sets it."""
@@ -380,10 +416,11 @@ class PictureFolder(DividedData):
         train, origins = self._shares["train"], self._origins
         sets = f", in {len(train.readers)} different data sets" if len(train.readers) > 1 else ""
         tested = f", {self._shares['test'].total} for testing" if self._shares["test"].total else ""
+        rare = with_one_example(sum(map(counts_of, self.splits.values()), Counter()))
         deep = f"; white is {2**self.bits - 1} ({self.bits} bits)" if folder.bits else ""
         return [
             f"{self.path}: training: {origins['train']}; validation: {origins['val']}; testing: {origins['test']}",
-            f"{len(self.classes)} classes, from {folder.classes_from or 'folders'}: {listed(self.classes, 20)}",
+            f"{len(self.classes)} classes, from {folder.classes_from or 'folders'}: {listed(self.classes, 20)}{rare}",
             f"{train.total} images for training and {self._shares['val'].total} for validation{tested}{sets}{deep}",
             *filter(None, [str(folder.account)]),
             *(f"the first image: {image.file} is {image.label!r}" for image in self.splits["train"][:1]),
@@ -467,7 +504,8 @@ class PictureFolder(DividedData):
         """Return a hash of each distinct data set for training, and the options."""
         if not self._shares:
             return {}
-        return {"sites": self._data_sets("train"), "held_out": self._held_out(), "options": self._options()}
+        sets = {"sites": self._data_sets("train"), "held_out": self._held_out(), "samples": self._samples}
+        return {**sets, "options": self._options(), BY_COUNT: self._began_by_count}
 
     def _data_sets(self, split: str) -> list[str]:
         return sorted(digest for digest, _ in self._shares[split].readers)
@@ -480,9 +518,9 @@ class PictureFolder(DividedData):
         return set(self._data_sets("train"))
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Refuse to continue a run with other images. After an update or an allowed change, the epoch begins again."""
-        trainer = self.trainer
-        assert trainer is not None
+        """Refuse to continue a run with other images. After an update, additions or an allowed change, the epoch begins again."""
+        trainer: Any = self.trainer
+        self._load_rule(state_dict)
         if trainer.state.fn != "fit":
             return
         now = self._options()
@@ -492,10 +530,41 @@ class PictureFolder(DividedData):
         before = set(state_dict.get("sites", ()))
         if not can_compare(trainer) or before == self.training_sets():
             return
-        if not state_dict.get("other_rules"):
-            self._require_same_sets(before, "images")
         holds_out_the_same = state_dict.get("held_out") == self._held_out()
+        if BY_COUNT not in state_dict and before == set(gather(trainer, self._fingerprint_by_count())):
+            holds_out_the_same = True
+        elif not self._may_be_of_update(state_dict):
+            holds_out_the_same = self._accept_other_images(state_dict, holds_out_the_same)
         self._history.change_rows(f"{trainer.ckpt_path} was trained on different images", holds_out_the_same)
+
+    def _fingerprint_by_count(self) -> str:
+        """Return the name that 0.9.0 has for the training set of these files."""
+        if self._drawn is None:
+            return self._fingerprints["train"]
+        images, draws, _ = self._drawn
+        return folders.fingerprint(select(images, ~holdout.by_count(images, draws, self.val_fraction)))
+
+    def _accept_other_images(self, state_dict: dict[str, Any], holds_out_the_same: bool) -> bool:
+        """Refuse other images than added ones, unless the user allows them. Return whether none that was trained on is scored."""
+        trainer: Any = self.trainer
+        before, now = set(state_dict.get("sites", ())), self.training_sets()
+        if before < now or now < before:
+            self._require_same_sets(before, "images")
+            return holds_out_the_same
+        if trainer.lightning_module.resume.is_finished:
+            raise resuming.another_run(trainer, "other training images, which has finished")
+        stored = state_dict.get("samples", [])
+        # A rank that holds out by the threshold never scores an image that it still trains on.
+        is_safe = holds_out_the_same or (self._drawn is not None and not self._began_by_count)
+        is_unchanged = self._fingerprints["train"] in before
+        has_grown = [is_unchanged or each["size"] < self._sample.state["size"] for each in stored]
+        own = [is_safe and grown and self._sample.has(each) for each, grown in zip(stored, has_grown, strict=True)]
+        found = gather(trainer, own)
+        if stored and all(map(any, found)) and all(map(any, zip(*found, strict=True))):
+            return True
+        if not resuming.allows_changes(trainer):
+            raise resuming.another_run(trainer, "other training images", can_continue=True)
+        return holds_out_the_same
 
 
 def _checked_policy(aa: str | None) -> str | None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import glob
+import os
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -14,7 +16,7 @@ from lightning_dopt.files import suffix
 from .._common.account import Account
 from .._common.data_sets.layouts import Place
 from .._common.splits import split_of, split_of_path
-from .._common.unread import ABOUT_DATA, beside, lists_above, unread_lists
+from .._common.unread import ABOUT_DATA, Paths, beside, unread_beside, unread_lists
 from .._common.wording import option
 from . import lists
 from .labels import Finder, LabelTable, Row, file_names, is_table, naming_images, tables_among
@@ -37,7 +39,9 @@ class Tables:
     def __init__(self, names: list[str], others: Mapping[Path, str], columns: Sequence[str] | None, account: Account):
         self._names, self._others, self._columns, self._account = names, others, columns, account
         self._beside: set[Path] = set()
-        self._root: Path | None = None
+        self._root = Path()
+        self._by_paths: set[Path] = set()
+        """The tables next to the folder that the user has not named."""
 
     @cached_property
     def _images(self) -> set[str]:
@@ -47,31 +51,48 @@ class Tables:
     def _finder(self) -> Finder:
         return Finder(self._names)
 
+    @cached_property
+    def _paths(self) -> Paths:
+        return Paths(self._root, self._names)
+
     def required(self, file: Path) -> LabelTable:
         """Open a table that is meant to have the classes."""
         return LabelTable(file, self._columns, self._images).require_labels()
 
-    def near(self, root: Path, depth: int, more: Collection[Path]) -> list[LabelTable]:
-        """Open the tables near the top of the folder and some ``more``, its lists, and those next to it that name its images."""
+    def near(self, root: Path, depth: int, more: Collection[Path], given: Sequence[LabelTable]) -> list[LabelTable]:
+        """Open the tables near the top of the folder and some ``more``, its lists, and those next to it that have its paths."""
         files = {
             *more,
             *(file for file, name in self._others.items() if is_table(name) and name.count("/") <= depth + 1),
         }
         self._others = {file: name for file, name in self._others.items() if self._account.keeps(name)}
-        self._root = root if root.is_dir() else None
-        near = lists.about(root) if self._root else []
+        self._root = root
+        near = lists.about(root) if root.is_dir() else []
         self._beside = {*near}.intersection(beside(root) if near else ())
+        pattern = self._account.split_by or "none"
+        near += map(Path, glob.glob(pattern) if os.path.dirname(pattern) else ())
         files.update(file for file in (*self._others, *near) if lists.is_list(file.name))
         # A file such as train.parquet may be a large set of other data.
         described = (file for file in near if suffix(file) in (".csv", ".tsv") or ABOUT_DATA.search(file.name))
         files.update(file for file in described if is_table(file.name))
+        self._by_paths = {file for file in files if file not in self._others and not file.match(pattern)}
+        self._by_paths -= {table.file for table in given}
         found = tables_among(sorted(files), self._columns, self._images) if files else []
-        return [table for table in found if table.fitting or table.file in self._others]
+        return [table for table in found if table.file in self._others or self._is_about_images(table)]
+
+    def _is_about_images(self, table: LabelTable) -> bool:
+        if not table.fitting or table.file not in self._by_paths or self._paths.are_listed_in(table.entries):
+            return bool(table.fitting)
+        if any(map(is_image, table.entries)):
+            self._account.note("lists with other paths (--data.split_by follows one)", [table.file])
+        return False
 
     def rows(self, table: LabelTable, with_labels: bool = True) -> Iterator[tuple[str | None, Row]]:
         """Yield each row after its image, if that exists."""
         folder = self._others.get(table.file, "").rpartition("/")[0]
-        return ((self._finder.find(row, folder), row) for row in table.rows(self._account, with_labels))
+        needs_paths = table.file in self._by_paths
+        for row in table.rows(self._account, with_labels):
+            yield None if needs_paths and row.file not in self._paths else self._finder.find(row, folder), row
 
     def splits(self, tables: Sequence[LabelTable], of_folders: Collection[str]) -> dict[str, str]:
         """Return the split of each listed image. Of several folds the first is used, and then a held-out split goes first.
@@ -134,13 +155,8 @@ class Tables:
             {file for file in files if (stem := file.stem.casefold()) not in stems and stem not in self._images}
             for files in (self._others, self._beside)
         )
-        found = [self._others.get(file, file) for file in unread_lists(inside, near, are_images)]
-        if self._root and not found and self._account.split_by is None:
-            found += (file for file in lists_above(self._root, self._is_image) if file.stem.casefold() not in stems)
-        self._account.refuse_unread(found, _ADVICE)
-
-    def _is_image(self, word: str) -> object:
-        return ("/" in word or is_image(word)) and self._finder.candidates(word)
+        found = [self._others[file] for file in unread_lists(inside, are_images, by_name=True)]
+        self._account.refuse_unread([*found, *unread_beside(near, lambda: self._paths)], _ADVICE)
 
     def _holds_out(self, table: LabelTable) -> bool:
         """Check for a table such as ``test/labels.csv`` that names images outside its folder."""

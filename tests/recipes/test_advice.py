@@ -207,21 +207,24 @@ def test_other_machines_may_have_the_missing_shards(kind: type, monkeypatch: pyt
 
 
 @pytest.mark.parametrize(
-    ("name", "line"),
+    ("name", "line", "is_near"),
     [
-        ("top/test.txt", "data/images/cat/0.png"),
-        ("top/meta/val.txt", "cat/0"),
-        ("splits.csv", "top/data/images/cat/0.png,test"),
-        ("top/data/test/a.txt", "cat/0.png"),
+        ("top/test.txt", "data/images/cat/0.png", False),
+        ("top/meta/val.txt", "cat/0", False),
+        ("splits.csv", "top/data/images/cat/0.png,test", False),
+        ("top/data/test/a.txt", "cat/0.png", True),
     ],
 )
-def test_a_list_further_away_stops_a_run_if_it_names_these_images(name: str, line: str) -> None:
+def test_only_the_parent_and_its_folders_are_searched(name: str, line: str, is_near: bool) -> None:
     photos("{label}/{k}", "top/data/images")
     write(name, [line.replace("cat/0", "fox/77")])
     write("top/other/cat/0.png", image(50))
     write("top/val.txt", ["other/cat/0.png", "0"])
     assert sizes(images("top/data/images")) == [12, 0, 0]
     write(name, [line])
+    if not is_near:
+        assert sizes(images("top/data/images")) == [12, 0, 0]
+        return
     with pytest.raises(ValueError, match=f"{Path(name).name} may have splits"):
         images("top/data/images")
 

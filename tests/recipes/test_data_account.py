@@ -275,11 +275,12 @@ def test_shards_that_may_be_splits_are_not_joined() -> None:
         ("division.csv", ["train,test", "1.png,0.png", "2.png,"]),
     ],
 )
-def test_any_file_that_may_list_held_out_images_stops_a_run(path: str, name: str, content) -> None:
+def test_a_file_that_may_list_held_out_images_stops_a_run_if_it_is_among_them_or_has_their_paths(path: str, name: str, content) -> None:
     for k, label in enumerate(LABELS):
         write(f"set/images/{label}/{k}.png", image(k))
     write(f"set/{name}", content)
-    assert sizes(images(path, **advised(refusal(lambda: images(path))))) == [12, 0, 0]
+    stops = path == "set" or name in ("splits/test", "split.yaml") or content[:3] == b"cat"
+    assert sizes(images(path, **(advised(refusal(lambda: images(path))) if stops else {}))) == [12, 0, 0]
 
 
 @pytest.mark.parametrize("kind", [LabeledTexts, TextData])
@@ -293,13 +294,12 @@ def test_any_file_that_may_list_held_out_images_stops_a_run(path: str, name: str
         ("test_idx.npy", b"\x93NUMPY"),
     ],
 )
-def test_a_list_of_held_out_rows_stops_a_run(kind: type, name: str, content) -> None:
+def test_a_list_of_rows_outside_the_path_may_be_about_any_data(kind: type, name: str, content) -> None:
     rows = [{"id": f"r{k}", "text": f"t{k}", "label": label} for k, label in enumerate(LABELS)]
     rows = rows if kind is LabeledTexts else [row | {"prompt": row["text"], "completion": "a"} for row in rows]
     write("set/a.jsonl", rows)
     write(f"set/{name}", content)
-    said = refusal(lambda: texts("set/a.jsonl", kind))
-    assert sizes(texts("set/a.jsonl", kind, **advised(said))) == [12, 0, 0]
+    assert sizes(texts("set/a.jsonl", kind)) == [12, 0, 0]
     write("set/train.jsonl", rows[:8])
     assert sizes(texts("set/train.jsonl", kind)) == [8, 0, 0]
     write("set/a.jsonl", [row | {"split": "train" if k < 8 else "test"} for k, row in enumerate(rows)])
@@ -516,7 +516,7 @@ def test_chats_with_one_prompt_stay_on_one_side() -> None:
     prompts = [*range(20), *range(20), *[99] * 30]
     write("a.jsonl", [{"prompt": f"q{number}", "completion": f"a{k}"} for k, number in enumerate(prompts)])
     found = texts("a.jsonl", TextData, val_fraction=0.1)
-    assert sizes(found) == [62, 8, 0]
+    assert sizes(found) == [59, 6, 0]
     assert set(found["train"]).isdisjoint(found["val"])
     write("b.jsonl", [{"prompt": "q99", "completion": "another"}])
     assert sizes(texts("a.jsonl", TextData, val_path="b.jsonl")) == [40, 1, 0]
@@ -526,7 +526,7 @@ def test_one_prompt_for_all_chats_still_trains() -> None:
     rows = [{"prompt": "Tell 1 joke.", "completion": f"a{k}"} for k in range(10)]
     write("set/train.jsonl", rows)
     write("set/test.jsonl", rows[:1])
-    assert [len(split) for split in TextData("set", val_fraction=0.2)._read(MODEL)] == [7, 2]
+    assert [len(split) for split in TextData("set", val_fraction=0.2)._read(MODEL)] == [8, 1]
 
 
 def test_the_account_is_printed_and_an_unused_context_is_named() -> None:

@@ -322,7 +322,7 @@ def test_workers_continue_an_interrupted_index(monkeypatch) -> None:
 def test_a_start_makes_an_object_only_for_the_image_that_it_shows() -> None:
     write_shard(Path("set/a.tar"), IMAGES)
     with mock.patch.object(PackedImages, "_picture", side_effect=[mock.Mock(), AssertionError]):
-        assert len(read(val_fraction=0.25, classes=["dog", "cat"], ignore_labels=["fox"]).splits["val"]) == 6
+        assert len(read(val_fraction=0.25, classes=["dog", "cat"], ignore_labels=["fox"]).splits["val"]) == 4
 
 
 @pytest.mark.parametrize("path", ["set", "set/*.tar"])

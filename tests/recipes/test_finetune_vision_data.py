@@ -81,8 +81,8 @@ def test_splits_and_classes_of_folders(files: str, read: str, warning: str, caps
     [
         ("train/1 eval/2", "no images in subfolders of classes"),
         ("train_images/1 test_images/2", "with a class in a table (--data.labels)"),
-        ("train/Cat/1 train/Dog/2 val/cat/3", "only validation has the class 'cat': training spells it 'Cat'"),
-        ("train/a/images/1 train/b/images/2 val/images/3", "only validation has the class 'images'"),
+        ("train/Cat/1 train/Dog/2 val/cat/3", "a class is spelled 'Cat' and 'cat'"),
+        ("train/a/images/1 train/b/images/2 val/images/3", "validation has the classes 'images', and none"),
     ],
 )
 def test_folders_that_are_no_classes_are_refused(files: str, said: str) -> None:
@@ -114,7 +114,7 @@ def test_classes_from_tables(files: str, tables: dict, options: dict, read: str)
     ("table", "said"),
     [
         ("file,label\n1.png,a", "line 2: '1.png' may be x/1.png or y/1.png"),
-        ("file,label\nx/1.png,a\nx/1,b", "line 3: x/1.png has a different class in a.csv, line 2"),
+        ("file,label\nx/1.png,a\nx/1,b\ny/1,a\ny/1,b", "line 3: x/1.png has a different class in a.csv, line 2"),
         ("file,label\nx/1.png,a,b", "line 2: 3 fields, the header has 2"),
         ("a,b\n1,2", "line 1: the columns are 'a', 'b'"),
     ],

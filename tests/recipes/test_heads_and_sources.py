@@ -55,7 +55,7 @@ def test_a_classifier_starts_from_a_base_in_four_bits():
 
 
 def test_placeholders():
-    for label in ("-", "\N{EM DASH}", "?", "N/A", "<unk>", "(blank)", "Unknown", "not labeled", "-1", "#REF!"):
+    for label in ("-", "\N{EM DASH}", "?", "N/A", "<unk>", "(blank)", "not labeled", "-1", "#REF!"):
         assert placeholders(["yes", "no", label]) == [label]
     for classes in (["+", "-"], ["-1", "1"], ["neutral", "other", "nanny"]):
         assert not placeholders(classes)

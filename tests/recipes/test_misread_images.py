@@ -39,7 +39,7 @@ def test_copies_are_held_out_together(capsys) -> None:
         file = save(Path("photos", "ab"[number % 2], f"{number}.png"), noise())
         shutil.copy(file, file.with_stem(f"{number} - Copy"))
     train, val, _ = ({Path(image.file).read_bytes() for image in own} for own in read().splits.values())
-    assert (len(train), len(val), train & val) == (36, 4, set())
+    assert (len(train), len(val), train & val) == (34, 6, set())
     assert "warning" not in capsys.readouterr().err
 
 

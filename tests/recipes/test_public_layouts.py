@@ -167,7 +167,10 @@ def test_a_public_set_trains_as_it_is_published(layout) -> None:
     expected = layout()
     assert images("set") == expected
     assert images(shutil.make_archive("all", "tar", ".", "set")) == expected
-    if Path("set/images").exists():
+    if layout in (pets, aircraft):  # their lists have bare names, so they count only within the path
+        with pytest.raises(ValueError, match=r"--data\.labels"):
+            images("set/images")
+    elif Path("set/images").exists():
         assert images("set/images") == expected
 
 
@@ -185,6 +188,9 @@ def test_lists_in_json_stop_a_run(path: str, files: dict) -> None:
     save("images/{name}/10{k}.jpg")
     for name, content in files.items():
         write(f"set/{name}", json.dumps(content))
+    if path == "set/images" and "meta/test.json" not in files:  # it has no paths
+        assert images(path) == truth(val="train", test="train")
+        return
     with pytest.raises(ValueError, match=r"\.json may have splits.*train\.txt and test\.txt") as raised:
         images(path)
     assert images(path, **advised(raised.value)) == truth(val="train", test="train")

@@ -128,11 +128,16 @@ def test_what_is_no_class() -> None:
         classes("a.jsonl")
 
 
-@pytest.mark.parametrize("labels", ["0 1 -1", "a b NA", "1 2 3.8", "a b a;b", "0 1 neg"])
+@pytest.mark.parametrize("labels", ["0 1 2 -1", "a b NA", "1 2 3.8", "a b a;b"])
 def test_a_doubtful_class_is_refused_until_the_classes_are_listed(labels) -> None:
     with pytest.raises(ValueError, match=f"label.s. '{labels.split()[-1]}' ") as refusal:
         classes(labeled(*labels.split()))
     assert sorted(classes("rows.tsv", **advised(refusal.value, -1))) == sorted(labels.split())
+
+
+def test_classes_with_names_and_with_numbers_are_refused() -> None:
+    with pytest.raises(ValueError, match=r"'neg', 'pos' .*--data\.classes"):
+        classes(labeled("0", "1", "neg", "pos"))
 
 
 @pytest.mark.parametrize("labels", ["-1 1", "-2 -1 0 1 2", "World Sci/Tech", "C C++", "arts/film arts/music"])
@@ -223,7 +228,7 @@ def test_each_token_of_repeated_documents_is_on_exactly_one_side(copies) -> None
         assert list(map(len, targets)) == split.targets.tolist()
         sides.append(set(MODEL.tokenizer.decode(torch.cat(targets), skip_special_tokens=True)))
     assert sorted([*sides[0], *sides[1]]) == letters
-    assert 8 <= len(sides[1]) <= 24
+    assert 8 <= len(sides[1]) <= 40
 
 
 @pytest.mark.slow

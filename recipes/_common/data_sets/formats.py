@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import os
 import shutil
 import sys
@@ -19,6 +20,8 @@ from lightning_dopt_command.units import as_bytes
 from ..errors import InputError
 
 _FORMATS = {".parquet": "parquet", ".arrow": "arrow", ".tar": "tar", ".tgz": "tar"}
+_ARROW_FILE = b"ARROW1"
+"""Begins an Arrow file that is no stream."""
 _BATCH = 32
 _WINDOW = 1 << 13
 
@@ -44,11 +47,13 @@ def class_names(file: Path) -> dict[str, list[str]]:
     """Return the names of each ``ClassLabel`` column."""
     if format_of(file) not in ("parquet", "arrow"):
         return {}
-    import datasets
-
     with blaming(file), file.open("rb") as stream:
-        features = datasets.Features.from_arrow_schema(batches_of(file, stream)[0])
-    return {column: each.names for column, each in features.items() if isinstance(each, datasets.ClassLabel)}
+        schema = batches_of(file, stream)[0]
+        # ``datasets.Features`` would refuse the types that it does not know, also in unused columns.
+        features = json.loads((schema.metadata or {}).get(b"huggingface", "{}")).get("info", {}).get("features") or {}
+    numbered = {each.name for each in schema if str(each.type).startswith(("int", "uint"))}  # the entry may be stale
+    own = {name: each for name, each in features.items() if name in numbered and isinstance(each, dict)}
+    return {name: each["names"] for name, each in own.items() if each.get("_type") == "ClassLabel"}
 
 
 def table_rows(file: Path) -> Iterator[dict[str, Any]]:
@@ -73,7 +78,7 @@ def batches_of(file: Path, stream: BinaryIO, size: int = _BATCH) -> tuple[Any, I
     if format_of(file) == "parquet":
         table = parquet.ParquetFile(stream, buffer_size=1 << 20, pre_buffer=False)
         return table.schema_arrow, table.iter_batches(size, use_threads=False)
-    if stream.read(6) == b"ARROW1":
+    if stream.read(len(_ARROW_FILE)) == _ARROW_FILE:
         reader = ipc.open_file(memory_map(str(file)))
         return reader.schema, map(reader.get_batch, range(reader.num_record_batches))
     batches = ipc.open_stream(memory_map(str(file)))
@@ -93,7 +98,10 @@ def size_of_copy(file: Path) -> int:
         if format_of(file) == "arrow":
             with pyarrow.memory_map(str(file)) as mapped:
                 allocated = pyarrow.proxy_memory_pool(pyarrow.default_memory_pool())
-                next(iter(ipc.open_stream(mapped, memory_pool=allocated)), None)
+                if mapped.read_at(len(_ARROW_FILE), 0) != _ARROW_FILE:
+                    next(iter(ipc.open_stream(mapped, memory_pool=allocated)), None)
+                elif (reader := ipc.open_file(mapped, memory_pool=allocated)).num_record_batches:
+                    reader.get_batch(0)
                 return size if allocated.max_memory() else 0  # only compressed batches need memory of their own
         about = parquet.read_metadata(file)
     groups = [about.row_group(number) for number in range(about.num_row_groups)]

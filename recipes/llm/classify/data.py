@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,13 +17,13 @@ from lightning_dopt.data import PartitionSampler
 from lightning_dopt.files import read_text
 from lightning_dopt.lightning import rank_zero_info
 
-from ..._common.classes import RankClasses, agree
+from ..._common.classes import RankClasses, agree, with_one_example
 from ..._common.classifier import build_network, has_all, stored_classes
 from ..._common.data_sets import layouts
 from ..._common.data_sharing import PAD, gather
 from ..._common.errors import InputError
 from ..._common.given_classes import spelled
-from ..._common.labels import as_classes, as_declared, common_order, label_name
+from ..._common.labels import as_declared, common_order, label_name
 from ..._common.wording import listed, option, warn
 from ..finetune import files, preview, rows
 from ..finetune.data import TextData
@@ -61,15 +61,15 @@ class LabeledTexts(TextData):
         path: A file (JSONL, JSON, CSV, TSV, parquet or Arrow), a folder, a pattern, a list of these, or a data set of the
             Hugging Face hub. Or a folder with a subfolder of text files for each class.
         val_path: Files for validation; ``None`` takes a folder's ``val`` split, or else holds some examples out.
-        val_fraction: The share of the examples that is held out; 0 trains without validation.
-        max_val: The largest number of examples that is held out.
+        val_fraction: About this share of the examples is held out, each by its own hash; 0 trains without validation.
+        max_val: The largest number of these that is scored. The others are not trained on either.
         columns: The text, a second one if there are pairs, and the label; ``None`` recognizes the usual names.
             For a table without a header, their positions from 0.
         classes: All classes, in the order of their logits; ``None`` takes those of a ``ClassLabel``, or else the sorted
             labels of all ranks.
         context: The largest number of tokens in an example; ``None`` means 1024, or the model's limit if that is lower.
         batch_size: Examples in a batch of each rank.
-        encoding: Encoding of files without a byte order mark; ``None`` means UTF-8.
+        encoding: Encoding of the files that are not UTF-8 and have no byte order mark.
         seed: Seed of the order of the examples.
         cache: The folder that keeps tokenized files, as with ``TextData``.
         config: The configuration of a data set of the hub.
@@ -79,7 +79,7 @@ class LabeledTexts(TextData):
         test_path: Files for ``dopt test``; ``None`` uses the test split of ``path``.
         ignore_labels: Labels that mean "no class"; their rows are skipped.
         split_by: The column that has the splits, or ``none``. ``None`` recognizes it by its values.
-        allow_missing_shards: Use the shards that are there. Otherwise missing ones stop a run on a single machine.
+        allow_missing_shards: Use the shards that are there. Otherwise one that no node has stops a run, unless it is hosted.
 
     Raises:
         ValueError: an option out of range, or files that cannot be used; with the file, the place and the cause.
@@ -213,15 +213,17 @@ class LabeledTexts(TextData):
                 self.classes = self._as_declared() or self.classes
         else:
             stored = stored_classes(self, stage)
-            self._agree(stage == "fit", stored)
+            self._agree(stage == "fit")
             if self._given is None and stored and has_all(stored, self.found):
                 self.classes = stored
-            rank_zero_info(f"{len(self.classes)} classes: {listed(self.classes, 20)}")
+            rank_zero_info(f"{len(self.classes)} classes: {listed(self.classes, 20)}{self._rare}")
         build_network(self.trainer, self, stage)
 
-    def _agree(self, trains: bool, stored: Collection[str]) -> None:
-        """Choose the classes of all ranks. Those that a resumed run has ``stored`` may have a single example. Collective."""
+    def _agree(self, trains: bool) -> None:
+        """Choose the classes of all ranks. Collective."""
         train, val = _counts(self.train), _counts(self.val)
+        if not self._own_val:  # also of the examples that are held out but not scored
+            val = _counts(Split(self.train.examples, torch.arange(len(self.train.examples)))) - train
         counts: Counter[str] = Counter()
         for own in dict(gather(self.trainer, (self.train.fingerprint, dict(train + val)))).values():
             counts.update(own)
@@ -233,17 +235,15 @@ class LabeledTexts(TextData):
         are_free = trains and given is None and not declared and any(rank.has_cells for rank in ranks)
         are_distinct = len(counts) > max(20, counts.total() / 2)
         if are_free and are_distinct and self.columns.names is None:
-            advice = "name the columns with --data.columns '[TEXT,LABEL]'"
+            used = option("columns", list(self.train.examples.about["used"]))
+            advice = f"if they are, pass {used}; if not, name other columns there"
             raise InputError(f"{len(counts):,} classes in {counts.total():,} examples may be no labels; {advice}")
         self.classes, notes = agree(ranks, trains, declared)
         if given is None and len(counts) < 2:
             raise InputError(
                 f"found only one class, {min(counts)!r}: add examples of others, or list all in --data.classes"
             )
-        single = [name for name in self.classes if counts[name] == 1 and name not in stored]
-        if are_free and single and not are_distinct:  # --data.columns has decided about a column of rare labels
-            advice = f"to skip them, pass {option('ignore_labels', single)}; if they are classes, {as_classes(counts)}"
-            raise InputError(f"the label(s) {listed(map(repr, single))} have only one example, as typos do; {advice}")
+        self._rare = with_one_example(counts)
         for note in notes:
             warn(f"{self.path}: {note}")
 
@@ -266,9 +266,8 @@ class LabeledTexts(TextData):
         self._tokenizer = model.tokenizer
         return _LabeledMaker(model, self.row_length, self._no_labels())
 
-    def _held_out(self, examples: Examples) -> Tensor:
+    def _without_needed(self, examples: Examples, held_out: Tensor) -> Tensor:
         """A class keeps its examples for training if all would be held out."""
-        held_out = super()._held_out(examples)
         needed = ~torch.isin(examples.targets, examples.targets[~held_out])
         return held_out & ~torch.isin(examples.digests, examples.digests[needed])
 
@@ -278,8 +277,8 @@ class LabeledTexts(TextData):
     def preview(self, model: Tokenization, examples: int = 3, sheet: str | None = None) -> str:
         """Read the files, and return the report of ``dopt data``."""
         self.train, self.val = train, val = self._read(model)
-        self._agree(trains=True, stored=())
-        lines = [*self._sources(20), self._counts()]
+        self._agree(trains=True)
+        lines = [*self._sources(20), self._counts(), f"{len(self.classes)} classes{self._rare}"]
         lines += [f"tokens in an example: {preview.spread(train.examples.lengths[train.indices])}", *self._notes(), ""]
         width, counts = max(map(len, ["class", *self.classes])), (_counts(train), _counts(val))
         lines.append(f"{'class':<{width}}{'train':>9}{'val':>9}")

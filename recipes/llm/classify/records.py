@@ -14,6 +14,7 @@ from lightning_dopt.errors import RefusalError
 from ..._common.data_sets.formats import class_names
 from ..._common.errors import InputError
 from ..._common.labels import as_number, label_name, single_label
+from ..._common.wording import option
 from ..finetune import preferences
 from ..finetune.messages import as_text, is_empty, normalized, spellings
 from ..finetune.records import Columns, ColumnsError
@@ -108,7 +109,7 @@ class LabeledColumns(Columns):
     def fit(self, names: Iterable[str]) -> list[str]:
         """Return the columns of the texts and then that of the label, or none."""
         if self.names is not None:
-            return super().fit(names)
+            return self.names if super().fit(names) == self.names else []
         return list(_usual(tuple(names)))
 
     def wanted(self, names: Sequence[str]) -> list[str]:
@@ -120,6 +121,10 @@ class LabeledColumns(Columns):
         if preferences.has_pairs(names):
             return preferences.TRL.format("RewardTrainer")
         return "expected 'text' and 'label'; name yours with --data.columns '[TEXT,LABEL]' or '[TEXT,TEXT_PAIR,LABEL]'"
+
+    def advice_to_join(self, used: list[str], more: list[str]) -> str:
+        """See :class:`Columns`. A row has at most two texts."""
+        return f"to classify pairs with it, pass {option('columns', [used[0], more[0], used[-1]])}"
 
     def describe(self, file: Path) -> None:
         """Take the names of numbered classes."""
@@ -141,6 +146,9 @@ class LabeledColumns(Columns):
         for name in chosen:
             self.used[name] += 1
         texts = [as_text(row[spelled[name]], repr(name)).strip() for name in chosen[:-1]]
+        if self.names is None and len(row) > len(chosen) and all(texts):
+            unused = {name: row[own] for name, own in spelled.items() if name not in chosen and name not in LABELS}
+            self.note_unused({name: cell for name, cell in unused.items() if not is_empty(cell)}, texts, chosen)
         return Labeled(tuple(texts), self._label(row[spelled[chosen[-1]]], chosen[-1]))
 
     def _label(self, value: Any, column: str) -> str:

@@ -6,7 +6,7 @@ import codecs
 import math
 import os
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -32,7 +32,7 @@ from ..._common.data_sets.choice import Wanted
 from ..._common.data_sharing import PAD, Shares, can_compare, gather, on_every_rank
 from ..._common.data_weights import DataWeights, Reader
 from ..._common.errors import InputError
-from ..._common.history import DividedData
+from ..._common.history import BY_COUNT, FRACTION, DividedData
 from ..._common.resuming import another_run, compare
 from ..._common.splits import NO_TEST_SPLIT, split_of, split_of_path
 from ..._common.survey import Marks
@@ -50,6 +50,8 @@ from .stored import Examples
 EXAMPLE = Path(__file__).with_name("chats.jsonl")
 """Model-written chats about this package."""
 CONTEXT = 1024
+Choice = Callable[[Examples, Tensor], tuple[Tensor, Tensor]]
+"""Takes examples and the digests that may be scored. Marks those that are not trained on, and those that are scored."""
 
 
 class TextData(DividedData):
@@ -65,13 +67,13 @@ class TextData(DividedData):
         path: A file (JSONL, JSON, CSV, TSV, parquet, Arrow or text), a folder, a pattern, a list of these, or a data set
             of the Hugging Face hub. ``None`` takes the example chats.
         val_path: Files for validation; ``None`` takes a folder's ``val`` split, or else holds some examples out.
-        val_fraction: The share of the examples that is held out; 0 trains without validation.
-        max_val: The largest number of examples that is held out.
-        columns: One column with texts or chats, or two with prompts and answers; ``None`` recognizes the usual names.
-            For a table without a header, their positions from 0.
+        val_fraction: About this share of the examples is held out, each by its own hash; 0 trains without validation.
+        max_val: The largest number of these that is scored. The others are not trained on either.
+        columns: One column with texts or chats, or those that are joined into the prompt and then that of the answer.
+            ``None`` recognizes the usual names. For a table without a header, their positions from 0.
         context: The largest number of tokens in an example; ``None`` means 1024, or the model's limit if that is lower.
         batch_size: Examples in a batch of each rank.
-        encoding: Encoding of files without a byte order mark; ``None`` means UTF-8.
+        encoding: Encoding of the files that are not UTF-8 and have no byte order mark.
         seed: Seed of the order of the examples; a private run draws them from a secret.
         same_data: In a private run, which cannot compare examples: whether ranks with equally many examples in different places
             hold the same ones. Needed only if there are such ranks.
@@ -84,7 +86,7 @@ class TextData(DividedData):
         test_path: Files for ``dopt test``; ``None`` uses the test split of ``path``.
         packing: Put several short examples into each row of a batch. A row has up to ``context`` tokens.
         split_by: The column that has the splits, or ``none``. ``None`` recognizes it by its values.
-        allow_missing_shards: Use the shards that are there. Otherwise missing ones stop a run on a single machine.
+        allow_missing_shards: Use the shards that are there. Otherwise one that no node has stops a run, unless it is hosted.
 
     Raises:
         ValueError: an option out of range, or files that cannot be used; with the file, the place and the cause.
@@ -143,6 +145,10 @@ class TextData(DividedData):
         """The mean number of tokens with a loss in the training examples of all ranks."""
         self.has_chats = False
         """After ``setup``: whether any rank has chats."""
+        self._counted_max_val = self.max_val
+        """The option of a run that began by count."""
+        self._own_val = True
+        """Whether validation has its own rows, so that none were held out."""
         self._account = Account(self.split_by, self._wanted.split)
         self._doubts: list[str] = []
         """About the paths that were searched."""
@@ -244,7 +250,9 @@ class TextData(DividedData):
             self.trainer, lambda: self._read(module.tokenization), tell_cause=not self.private
         )
         self._pack()
-        if privacy is not None:
+        if privacy is None:
+            self._refuse_missing_on_all_nodes()
+        else:
             fingerprint = private_data.fingerprint(self.trainer, len(self.train), self.path, self.same_data)
             self.train.fingerprint = self.val.fingerprint = fingerprint
             # Without files of its own, validation reads examples that were held out of the private ones.
@@ -255,6 +263,8 @@ class TextData(DividedData):
         self.examples_of_all = self._shares.total
         """The number of distinct training examples on all ranks."""
         self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
+        if self._began_by_count:
+            self._score_by_count()
         self._shares.training()  # refuses too little data
         self._compare_ranks()
 
@@ -271,7 +281,10 @@ class TextData(DividedData):
         if self.private and self.trainer.world_size > 1:
             raise InputError("a test would tell other ranks about private examples; run `dopt test MODEL DATA` instead")
         self.test = on_every_rank(self.trainer, lambda: self._read_test(model))
+        self._refuse_missing_on_all_nodes()
         self._test_shares = Shares(self.trainer, self.test.fingerprint, len(self.test))
+        if self._began_by_count:
+            self._score_by_count()
 
     def _read_test(self, model: Tokenization) -> Split:
         paths = self._paths if self.test_path is None else files.as_list(self.test_path)
@@ -293,6 +306,7 @@ class TextData(DividedData):
                 raise InputError(f"{self.path} has no test or validation data; pass --data.test_path")
             warn(f"{self.path} {NO_TEST_SPLIT}")
             return held_out
+        self._own_val = True
         self._refuse_missing(found.missing, [use] if division.files[use] else ["train"])
         self._choose_context(model)
         examples = self._examples(chosen, model, str(chosen[0]), division, use)
@@ -354,12 +368,13 @@ class TextData(DividedData):
         self._account.roles = roles | self._account.roles
         self._overlap: list[str] = []
         self._validated = self._val_files if self.val_path else division.files_for("val")
+        self._own_val = bool(self._validated)
         if self._validated:
             val = self._examples(self._validated, model, str(self._validated[0]), division, "val")
             splits = self._split(examples, torch.arange(len(examples))), self._split(val, torch.arange(len(val)))
             self._note_overlap(examples, val)
         else:
-            splits = self._hold_out(examples)
+            splits = self._hold_out(examples, self._by_threshold, self._overlap)
         for note in self._overlap:
             warn(note)
         self._note_columns(examples, present)
@@ -408,27 +423,81 @@ class TextData(DividedData):
             if count := int(np.isin(held, trained).sum()):
                 self._overlap.append(f"{count:,} {kind}(s) for validation are also trained on")
 
-    def _hold_out(self, examples: Examples) -> tuple[Split, Split]:
-        """Divide examples into training and validation, such that no copy of a held-out text is trained on."""
-        held_out = self._held_out(examples)
+    def _hold_out(self, examples: Examples, choose: Choice, notes: list[str]) -> tuple[Split, Split]:
+        """Divide examples into training and validation, such that no copy of a scored text is trained on."""
+        held_out, scored = choose(examples, examples.digests)
+        if held_out.all():
+            raise InputError(
+                f"{self.path}: {len(examples.digests.unique())} distinct example(s) are too few to hold some out; add "
+                "data, or set --data.val_fraction 0 or a smaller --data.context"
+            )
+        if unscored := int((held_out & ~scored).sum()):
+            advice = "a lower --data.val_fraction trains on more, and a higher --data.max_val scores more"
+            self._account.note("held out but not scored", [f"{unscored:,} example(s) ({advice})"])
         copies = Copies(examples)
         if self.private:
-            private_data.refuse_overlap(examples, copies, held_out)
-        if copies.count and held_out.any():
+            private_data.refuse_overlap(examples, copies, held_out, scored)
+        if copies.count and scored.any():
             note = f"{copies.count:,} document(s) are duplicates"
             # A share of all blocks would cover nearly all of a text that is repeated often.
-            originals = self._lowest_hashes(examples, examples.digests[copies.mostly_new()])
+            others, originals = choose(examples, examples.digests[copies.mostly_new()])
             passages = copies.of(originals)
-            trained = ~originals & (passages.counts < examples.targets)
+            trained = ~others & (passages.counts < examples.targets)
             # In a private run no example may depend on the content of another.
             if not self.private and originals.any() and trained.any():
                 cut = int(passages.counts[~originals].sum())
-                self._overlap.append(f"{note}; {cut:,} of their tokens are not trained on, since validation has them")
+                notes.append(f"{note}; {cut:,} of their tokens are not trained on, since validation has them")
                 return Split(examples, _indices(trained), passages), Split(examples, _indices(originals))
-            self._overlap.append(
+            notes.append(
                 f"{note}, so text for validation may also be trained on; pass separate text as --data.val_path"
             )
-        return self._split(examples, _indices(~held_out)), self._split(examples, _indices(held_out))
+        return self._split(examples, _indices(~held_out)), self._split(examples, _indices(scored))
+
+    def _by_threshold(self, examples: Examples, candidates: Tensor) -> tuple[Tensor, Tensor]:
+        """Hold out by each example's own hash, and score the lowest; see :class:`DividedData`."""
+        fraction = self._of_rule(FRACTION)
+        limit = int(fraction * 2**64) - 2**63  # digests have a sign
+        below = examples.digests < limit
+        count = max(len(candidates[candidates < limit].unique()), math.ceil(fraction))
+        chosen = self._lowest_hashes(examples, candidates, min(count, self.max_val))
+        if not self._is_alone:
+            return below | chosen, below & chosen
+        held_out = chosen if (below | chosen).all() else below | chosen
+        held_out = self._without_needed(examples, held_out)
+        return held_out, chosen & held_out
+
+    def _by_count(self, examples: Examples, candidates: Tensor) -> tuple[Tensor, Tensor]:
+        count = min(math.ceil(self.val_fraction * len(candidates.unique())), self._counted_max_val)
+        held_out = self._without_needed(examples, self._lowest_hashes(examples, candidates, count))
+        return held_out, held_out
+
+    def _lowest_hashes(self, examples: Examples, candidates: Tensor, count: int) -> Tensor:
+        """Choose examples by their hashes, so that equal ones are on one side, and ranks agree without a seed."""
+        distinct = candidates.unique()
+        return torch.isin(examples.digests, distinct[:count] if self.private else examples.of_prompts(distinct, count))
+
+    def _without_needed(self, examples: Examples, held_out: Tensor) -> Tensor:
+        """Return the held-out examples that training can do without."""
+        return held_out
+
+    def _unseen_by_count(self, val: Split) -> Split:
+        if self._own_val:
+            return val
+        _, counted = self._hold_out(val.examples, self._by_count, [])
+        return self._split(val.examples, val.indices[torch.isin(val.indices, counted.indices)])
+
+    @override
+    def _score_by_count(self) -> None:
+        if self.trainer is not None and self.trainer.state.fn == "test":
+            self.test = self._unseen_by_count(self.test)
+            self._test_shares = Shares(self.trainer, self.test.fingerprint, len(self.test))
+            return
+        name = self.val.fingerprint
+        self.val = self._unseen_by_count(self.val)
+        if self.private:
+            self.val.fingerprint = name
+        self._declare()
+        self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
 
     def _reading(self, chosen: list[Path]) -> list[Any]:
         """Return what decides the examples of files besides their content and the model, as JSON values."""
@@ -450,14 +519,13 @@ class TextData(DividedData):
                 if state != before[file]:
                     raise InputError(f"{file}: changed while it was being read; try again when it is complete")
             divided = [division.present, division.marks, division.uses, self._account.roles]
-            counts = {"used": self.columns.used, "doubts": self.columns.doubts}
+            counts = {"used": self.columns.used, "doubts": self.columns.all_doubts() if trains else self.columns.doubts}
             return {"files": list(map(str, chosen)), "division": divided, **counts}
 
         def write(folder: Path) -> None:
             read: Any = self._training(division, self.columns.doubts) if trains else partial(division.records, use)
             read = read if weights is None else weights.reader(chosen, read)
-            self.columns.used.clear()
-            self.columns.doubts.clear()
+            self.columns.reset()
             maker.write(parallel.with_progress(chosen, read), folder, source, about, self._account.faults)
 
         folder = self._cache_folder(chosen)
@@ -490,23 +558,6 @@ class TextData(DividedData):
         if small or self.private:
             return None
         return cache.default_folder()
-
-    def _held_out(self, examples: Examples) -> Tensor:
-        """Return for each example whether it is for validation."""
-        held_out = self._lowest_hashes(examples, examples.digests)
-        if held_out.all():
-            distinct = examples.digests.unique()
-            raise InputError(
-                f"{self.path}: {len(distinct)} distinct example(s) are too few to hold some out; add data, or set "
-                "--data.val_fraction 0 or a smaller --data.context"
-            )
-        return held_out
-
-    def _lowest_hashes(self, examples: Examples, candidates: Tensor) -> Tensor:
-        """Choose examples by their hashes, so that equal ones are on one side, and ranks agree without a seed."""
-        distinct = candidates.unique()
-        count = min(math.ceil(self.val_fraction * len(distinct)), self.max_val)
-        return torch.isin(examples.digests, distinct[:count] if self.private else examples.of_prompts(distinct, count))
 
     # ------------------------------------------------------------------ reports
 
@@ -558,7 +609,7 @@ class TextData(DividedData):
         """Name the files, and the columns if there are any."""
         train = self._on_hub.get("train") or listed(self._files, most)
         val = self._on_hub.get("val") or listed(self._validated, most)
-        if self.val_fraction and not self._validated:
+        if self._of_rule(FRACTION) and not self._validated:
             val = "held out from the training data"
         lines = [f"training: {train}; validation: {val}"]
         if self._other_files:
@@ -627,7 +678,8 @@ class TextData(DividedData):
         options = {"context": self.row_length, "batch_size": self.batch_size, "seed": self.seed}
         if self.packing:
             options["packing"] = True
-        return {"options": options, "fingerprints": self._fingerprints}
+        began = {BY_COUNT: self._began_by_count, "counted_max_val": self._counted_max_val}
+        return {"options": options, "fingerprints": self._fingerprints, **began}
 
     @override
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -637,7 +689,11 @@ class TextData(DividedData):
             InputError: an option or the examples differ.
         """
         trainer = self.trainer
-        if trainer is None or trainer.state.fn != "fit":
+        if trainer is None or trainer.state.fn == "predict":
+            return
+        self._counted_max_val = state_dict.get("counted_max_val", self.max_val)
+        self._load_rule(state_dict)
+        if trainer.state.fn != "fit":
             return
         then, now = ({"packing": False} | state["options"] for state in (state_dict, self.state_dict()))
         compare(trainer, *({f"--data.{name}": options[name] for name in then} for options in (then, now)))
@@ -646,12 +702,18 @@ class TextData(DividedData):
         before = set(stored.values())
         if not changed and (not can_compare(trainer) or before == self.training_sets()):
             return
-        # The user can restore changed files, but neither the rules of the reader nor the package's example chats.
-        if not state_dict.get("other_rules") and self._paths != [str(EXAMPLE)]:
+        are_same_files = BY_COUNT not in state_dict and before == set(gather(trainer, self._fingerprint_by_count()))
+        # The user can restore changed files, but not the package's example chats.
+        if not (are_same_files or self._may_be_of_update(state_dict) or self._paths == [str(EXAMPLE)]):
             if changed:
                 raise another_run(trainer, f"other training examples on rank {changed[0]}")
             self._require_same_sets(before, "examples")
-        self._history.change_rows(f"{trainer.ckpt_path} was trained on different examples")
+        self._history.change_rows(f"{trainer.ckpt_path} was trained on different examples", are_same_files)
+
+    def _fingerprint_by_count(self) -> str:
+        """Return the name that 0.9.0 has for the training set of these files."""
+        train = self.train if self._own_val else self._hold_out(self.train.examples, self._by_count, [])[0]
+        return f"{len(train)} {self.train.fingerprint.partition(' ')[2]}" if self.private else train.fingerprint
 
 
 def _sizes_and_times(chosen: list[Path]) -> dict[Path, tuple[int, int]]:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,7 @@ from ..._common.account import Account
 from ..._common.errors import InputError
 from ..._common.splits import split_of, split_of_path
 from ..._common.survey import Marks, cells_of
-from ..._common.unread import beside, unread_lists
+from ..._common.unread import Paths, beside, unread_beside, unread_lists
 from . import files, rows
 from .messages import normalized
 from .records import Chat, Columns, ColumnsError, Text
@@ -57,7 +57,10 @@ class Division:
         self._each_row(survey.add)
         self.present = list(survey.counts)
         names = {normalized(name): name for name in (*survey.empty, *survey.counts)}
+        self.columns.present = [normalized(name) for name in self.present]
         used = [names[name] for name in self.columns.fit(names)]
+        if used and len(used) < len(self.columns.names or ()):
+            raise InputError(f"{source}: {self.columns.lacking(names.values())}")
         labels = [names[name] for name in self.columns.labels if name in names and self.columns.names is None]
         self.marks = account.judge(source, survey, used, labels)
         uses = account.uses(self.marks.splits)
@@ -81,13 +84,13 @@ class Division:
         return ids
 
     def unread_lists(self, paths: list[str]) -> list[Path]:
-        """Return the files in and next to the data that may list which rows or documents are held out."""
+        """Return the files among the data that may list held-out rows, and those next to it that list held-out documents."""
         trained = self.files["train"]
         if self.uses or any(split_of(file.stem) == "train" for file in trained):
             return []
-        roots = [root for root in map(files.root_of, paths) if root.exists()]
+        roots = [root for root in map(files.root_of, paths) if root.is_dir()]
         tables = {file for file in trained if files.format_of(file) != "text"}
-        found = {file for root in roots for file in (*beside(root), *(walk(root, []) if root.is_dir() else ()))}
+        found = {file for root in roots for file in walk(root, [])}
         inputs = set(self.columns.fit(self.present))
 
         def are_ids(words: set[str]) -> bool:
@@ -96,7 +99,12 @@ class Division:
             codes = [word for word in known if not (word.isalpha() or word.isdigit())]
             return (2 * len(known) > len(words) or len(codes) > _MANY_IDS) and inputs.isdisjoint(map(normalized, words))
 
-        return unread_lists((), found - tables, are_ids)
+        unread = unread_lists(found - tables, are_ids, by_name=False)
+        for root in roots:
+            documents = (file for file in trained if file not in tables and file.is_relative_to(root))
+            if names := [file.relative_to(root).as_posix() for file in documents]:
+                unread += unread_beside(beside(root), partial(Paths, root, names))
+        return unread
 
     def files_for(self, use: str) -> list[Path]:
         """Return the files with rows for a use."""

@@ -38,11 +38,14 @@ def has_pairs(names: Iterable[str]) -> bool:
     return any("rejected" in normalized(name) for name in names)
 
 
-def advice_for_pairs(names: Iterable[str], prompt: str | None) -> str:
-    """Say what to do with chosen and rejected answers in these columns."""
-    chosen = next((name for name in map(normalized, names) if "chosen" in name and "score" not in name), "chosen")
-    columns = option("columns", list(filter(None, (prompt, chosen))))
-    return f"{TRL.format('DPOTrainer')}, or train on the chosen answers with {columns}"
+def chosen_column(names: Iterable[str]) -> str:
+    """Return the column of the chosen answers."""
+    return next((name for name in map(normalized, names) if "chosen" in name and "score" not in name), "chosen")
+
+
+def advice_for_pairs(columns: Sequence[str]) -> str:
+    """Say what to do with chosen and rejected answers. The columns are those of the prompt and the chosen answer."""
+    return f"{TRL.format('DPOTrainer')}, or train on the chosen answers with {option('columns', columns)}"
 
 
 def left_out(column: str) -> str:

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from lightning_dopt.errors import RefusalError
 
 from ..._common.errors import InputError
-from ..._common.wording import option
+from ..._common.wording import listed, option
 from . import preferences
 from .messages import (
     Message,
@@ -70,8 +71,15 @@ _TOOLS = ("tools", "functions")
 _ASKS_AGAIN = (
     "have a question after their prompt; if the answers are whole chats, pass only their column in --data.columns"
 )
+_PASSAGES = ("context", "contexts", "passage", "passages", "paragraph", "article", "document", "choices", "options")
+"""A prompt may depend on these, however short they are."""
+_WORDS = re.compile(r"[^\W\d_]\W*\s|[^\0-\u0dff]")
+"""Is found in a text, also in a script without spaces, but not in an id, a date or an address."""
+_LONGEST_NAME = 60
+_MOST_NAMES = 1000
 _TWO_ANSWERS = "have different answers in"
-REFUSED = (preferences.MAYBE_BAD, _TWO_ANSWERS)
+_UNUSED_TEXT = "have an unused text in"
+REFUSED = (preferences.MAYBE_BAD, _TWO_ANSWERS, _UNUSED_TEXT)
 """The beginnings of the doubts that stop a run."""
 
 
@@ -83,10 +91,11 @@ class Columns:
     """Chooses the columns of a row that are trained on, and counts their use.
 
     Args:
-        names: One column with texts or chats, or two with prompts and answers; ``None`` recognizes the usual names.
+        names: One column with texts or chats, or those of the prompt and then that of the answer; ``None`` recognizes
+            the usual names.
 
     Raises:
-        InputError: another number of names.
+        InputError: no name, or one twice.
     """
 
     labels: Sequence[str] = ()
@@ -95,8 +104,8 @@ class Columns:
     """Whether a text file may be one document, and not only a table."""
 
     def __init__(self, names: Sequence[str | int] | None) -> None:
-        if names is not None and len(names) not in (1, 2):
-            raise InputError(f"--data.columns={list(names)}: must be [TEXT], [CHAT] or [PROMPT,ANSWER]")
+        if names is not None and not 0 < len(set(names)) == len(names):
+            raise InputError(f"--data.columns={list(names)}: must be [TEXT], [CHAT] or [PROMPT,...,ANSWER]")
         self.names = None if names is None else [normalized(str(name)) for name in names]
         self.partitions: dict[Path, dict[str, str]] = {}
         """The cells that all rows of a file have by its folders."""
@@ -104,6 +113,46 @@ class Columns:
         """For each column, the rows that have taken its value."""
         self.doubts: Counter[str] = Counter()
         """The number of rows by what may not be meant in them. Each key continues "12 row(s)"."""
+        self.present: list[str] = []
+        """The columns that have values in any row for training, so that advice suits all rows."""
+        self._unused: dict[str, _Unused] = {}
+
+    def reset(self) -> None:
+        """Begin to count again."""
+        self.used.clear()
+        self.doubts.clear()
+        self._unused.clear()
+
+    def note_unused(self, cells: Mapping[str, Any], inputs: Sequence[str], used: list[str]) -> None:
+        """Count the unused cells of a row that have a longer text than its inputs, and do not repeat them."""
+        length = sum(map(len, inputs))
+        for name, value in cells.items():
+            column = self._unused.get(name) or self._unused.setdefault(name, _Unused(used))
+            column.rows += 1
+            text = _joined(value)
+            is_text = isinstance(text, str) and (name in _PASSAGES or (len(text) > length and column.is_free(text)))
+            column.texts += is_text and not any(own in text or text in own for own in inputs[:1])
+
+    def all_doubts(self) -> dict[str, int]:
+        """Return the :attr:`doubts`, with the unused columns that mostly may be inputs. A few remarks are none."""
+        few = max(self.used.values(), default=0) / 20
+        found = [name for name, column in self._unused.items() if column.texts > max(column.rows / 2, few)]
+        if not found:
+            return dict(self.doubts)
+        count, used = self._unused[found[0]].texts, self._unused[found[0]].used
+        advice = f"{self.advice_to_join(used, found)}; to leave it out, pass {option('columns', used)}"
+        return {f"{_UNUSED_TEXT} {listed(map(repr, found))}; {advice}": count, **self.doubts}
+
+    def advice_to_join(self, used: list[str], more: list[str]) -> str:
+        """Say how further columns become inputs."""
+        return f"to add it to the prompt, pass {option('columns', [*used[:-1], *more, used[-1]])}"
+
+    def _with_contexts(self, chosen: Sequence[str], names: Iterable[str]) -> list[str]:
+        """Return the value of ``--data.columns`` that gives the same prompts as the usual names do."""
+        if len(chosen) != 2:
+            return list(chosen)
+        present = {*spellings(tuple(names)), *self.present}
+        return [chosen[0], *(name for name in _following(chosen[0]) if name in present), chosen[1]]
 
     @property
     def positions(self) -> list[int]:
@@ -113,10 +162,11 @@ class Columns:
         return [int(name) for name in self.names]
 
     def fit(self, names: Iterable[str]) -> list[str]:
-        """Return the one or two of these columns that are trained on, or none."""
+        """Return those of these columns that are trained on, or none. A row may lack the further columns of a prompt."""
         present = spellings(tuple(names))
         if self.names is not None:
-            return self.names if present.keys() >= set(self.names) else []
+            has_ends = self.names[0] in present and self.names[-1] in present
+            return [name for name in self.names if name in present] if has_ends else []
         chat = _first_in(_CHATS, present)
         if chat:
             return [chat]
@@ -148,7 +198,8 @@ class Columns:
         """Say what to do if none of these columns has a usual name."""
         if preferences.has_pairs(names):
             prompt = _first_in((*_PROMPTS, *_CHATS, *_TEXTS), set(map(normalized, names)))
-            return preferences.advice_for_pairs(names, prompt)
+            chosen = [*filter(None, [prompt]), preferences.chosen_column(names)]
+            return preferences.advice_for_pairs(self._with_contexts(chosen, names))
         usual = "'messages', 'prompt' and 'completion', or 'text'"
         return f"expected {usual}; name yours with --data.columns '[PROMPT,ANSWER]' or '[TEXT]'"
 
@@ -175,25 +226,30 @@ class Columns:
             if not is_answered:
                 raise ColumnsError(self.lacking(row))
             self.doubts[preferences.UNUSED_PAIRS] += 1
-        is_rejected = is_answered and self._is_rejected(cells, chosen)
+        is_rejected = is_answered and self._is_rejected(cells, chosen, row)
+        if self.names is None and cells.left and cells.prompt:
+            unused = {
+                name: cell for name, cell in cells.left.items() if name not in _ANSWERS and "rejected" not in name
+            }
+            self.note_unused(unused, cells.prompt, self._with_contexts(chosen, row))
         self.used.update(cells.taken)
         return None if is_rejected else record
 
-    def _is_rejected(self, cells: _Cells, chosen: list[str]) -> bool:
+    def _is_rejected(self, cells: _Cells, chosen: list[str], names: Iterable[str]) -> bool:
         """Take the rating of a row's answer, if it has one."""
         column = preferences.rating_column(cells.left)
         if column is not None and preferences.is_bad(cells.take(column)):
             self.doubts[preferences.left_out(column)] += 1
             return True
         if self.names is None and (column := preferences.zero_column(cells.left)):
-            self.doubts[preferences.maybe_bad(column, chosen)] += 1
+            self.doubts[preferences.maybe_bad(column, self._with_contexts(chosen, names))] += 1
         return False
 
     def _record(self, cells: _Cells, chosen: list[str]) -> Record:
         column = chosen[0]
         value = cells.take(column)
-        if len(chosen) == 2:
-            return _whole_chat(cells, self._pair(cells, value, *chosen))
+        if len(chosen) > 1:
+            return _whole_chat(cells, self._pair(cells, value, chosen))
         if column not in _CHATS and not as_chat(value):
             return Text(as_text(value, repr(column)))
         if value is None:
@@ -206,21 +262,20 @@ class Columns:
             messages = self._answered(messages, cells.take(answer), answer, listed=True)
         return _whole_chat(cells, messages)
 
-    def _pair(self, cells: _Cells, value: Any, prompt: str, answer: str) -> list[Message]:
+    def _pair(self, cells: _Cells, value: Any, chosen: list[str]) -> list[Message]:
+        prompt, *more, answer = chosen
         for other in _ANSWERS if self.names is None else ():
             if other in cells.left and cells.left[other] != cells.left.get(answer):
-                advice = f"choose one, as with {option('columns', [prompt, other])}"
+                advice = f"choose one, as with {option('columns', self._with_contexts([prompt, other], cells.left))}"
                 self.doubts[f"{_TWO_ANSWERS} {answer!r} and {other!r}; {advice}"] += 1
-        if earlier := as_chat(value):
+        if not more and (earlier := as_chat(value)):
             return self._answered(earlier, cells.take(answer), answer, listed=True)
-        more: list[str] = []
-        if self.names is None:
-            more += _CONTEXTS
-            if prompt == "instruction":
-                more += _QUESTIONS
-        parts = [as_text(value, repr(prompt))]
-        parts += [as_text(cells.take(name), repr(name)) for name in more]
-        question = {"role": "user", "content": "\n\n".join(filter(None, parts))}
+        parts = [as_text(_joined(value) if more else value, repr(prompt))]
+        parts += [
+            as_text(_joined(cells.take(name)), repr(name)) for name in (more if self.names else _following(prompt))
+        ]
+        cells.prompt = list(filter(None, parts))
+        question = {"role": "user", "content": "\n\n".join(cells.prompt)}
         return self._answered([question], cells.take(answer), answer, listed=False)
 
     def _answered(self, prompt: list[Message], value: Any, column: str, listed: bool) -> list[Message]:
@@ -247,12 +302,34 @@ class Columns:
         return [*_context(prompt), {"role": "assistant", "content": as_text(value, repr(column))}]
 
 
+@dataclass
+class _Unused:
+    """A column that is not trained on."""
+
+    used: list[str]
+    """The columns that are."""
+    rows: int = 0
+    texts: int = 0
+    """The rows in which it may be an input."""
+    names: set[str] = field(default_factory=set)
+
+    def is_free(self, text: str) -> bool:
+        """Check for words that are not the name of a category, which is short and recurs."""
+        if text in self.names or not _WORDS.search(text):
+            return False
+        if len(text) <= _LONGEST_NAME and len(self.names) < _MOST_NAMES:
+            self.names.add(text)
+        return True
+
+
 class _Cells:
     """The cells of a row that are not empty. Those that are never taken are unused."""
 
     def __init__(self, row: Mapping[str, Any]) -> None:
         self.left = {normalized(name): value for name, value in row.items() if not is_empty(value)}
         self.taken: list[str] = []
+        self.prompt: list[str] = []
+        """The texts that were joined into a prompt."""
 
     def first(self, names: Iterable[str]) -> str | None:
         return _first_in(names, self.left)
@@ -262,6 +339,17 @@ class _Cells:
             self.taken.append(name)
             refuse_python_messages(self.left[name], name)
         return self.left.pop(name, None)
+
+
+def _following(prompt: str) -> list[str]:
+    """Return the usual columns that follow a prompt."""
+    return [name for name in (*_CONTEXTS, *(_QUESTIONS if prompt == "instruction" else ())) if name != prompt]
+
+
+def _joined(value: Any) -> Any:
+    """Return a list of texts, such as the choices of a question, as lines; any other cell as it is."""
+    is_texts = isinstance(value, list) and all(isinstance(each, str) and not each.startswith("{") for each in value)
+    return "\n".join(value) if is_texts else value
 
 
 def _first_in(names: Iterable[str], present: Container[str]) -> str | None:

@@ -21,6 +21,7 @@ from ..._common.data_sets.formats import stored_rows
 from ..._common.errors import TOO_DEEP, InputError
 from ..._common.wording import warn
 from . import files, json_rows
+from .filling import without_filling
 from .json_rows import Rows
 from .messages import is_chat, normalized
 from .records import Columns, ColumnsError, Record, Text
@@ -70,7 +71,7 @@ def _records(file: Path, columns: Columns, encoding: str | None, admits: Admits)
             yield str(file), piece
         return
     if kind in ("parquet", "arrow"):
-        rows: Rows = ((f"row {k}", _without_filling(row)) for k, row in enumerate(stored_rows(file, _ROWS), 1))
+        rows: Rows = ((f"row {k}", row) for k, row in enumerate(stored_rows(file, _ROWS), 1))
     elif kind == "json":
         rows = json_rows.rows(file, columns, encoding)
     else:
@@ -78,7 +79,8 @@ def _records(file: Path, columns: Columns, encoding: str | None, admits: Admits)
     for place, own in rows:
         row = shared | own if shared and isinstance(own, dict) and own else own
         try:
-            record = columns.record(row) if admits(row if isinstance(row, dict) else shared) else None
+            is_admitted = admits(row if isinstance(row, dict) else shared)
+            record = columns.record(without_filling(row)) if is_admitted else None
         except ColumnsError as error:
             raise ColumnsError(f"{file}, {place}: {error}") from error
         except ValueError as error:
@@ -130,7 +132,7 @@ def _format_of_text(file: Path, columns: Columns, encoding: str | None) -> str:
     if chosen := columns.fit(table.header):
         # A line of prose may be the word "Text", or have it between commas.
         in_columns = len(table.header) > 1 and (table.line == 1 or table.delimiter == "\t")
-        if columns.names is not None or len(chosen) == 2 or in_columns:
+        if columns.names is not None or len(chosen) > 1 or in_columns:
             return "table"
     if columns.names is not None:
         if _is_regular({len(split(line, table.delimiter)) - 1 for line in head}, len(head)):
@@ -197,21 +199,6 @@ def _last_word_end(text: str) -> int:
     return word.end()
 
 
-def _without_filling(value: Any, of_tool: bool = False) -> Any:
-    """Remove the nulls with which Arrow gives every tool and call the fields of all others."""
-    if isinstance(value, list):
-        return [_without_filling(entry, of_tool) for entry in value]
-    if not isinstance(value, dict):
-        return value
-    kept = {}
-    for key, inner in value.items():
-        if of_tool and inner is None:
-            continue
-        is_of_tool = of_tool or normalized(key) in ("tools", "functions", "tool_calls", "function_call")
-        kept[key] = _without_filling(inner, is_of_tool)
-    return kept
-
-
 def _table(file: Path, columns: Columns, encoding: str | None) -> Rows:
     """Read a table with commas, semicolons, tabs or bars; titles may stand above its header."""
     shared = columns.partitions.get(file, {})
@@ -253,7 +240,7 @@ def _has_numbered_header(table: Table, columns: Columns) -> bool:
 def _by_position(file: Path, columns: Columns, encoding: str | None) -> Table:
     """Open a table without a header. If it has one with the usual names after all, that is no example."""
     table = read_without_header(file, encoding)
-    if table.header and not columns.fit(table.header):
+    if table.header and max(columns.positions) >= len(table.header):
         raise InputError(
             f"{file}: --data.columns has the position {max(columns.positions)}, but the columns are 0 to "
             f"{table.header[-1]} in the first line; a table without a header must begin with a row"

@@ -1,0 +1,201 @@
+"""Ordinary data need no option, no input is dropped in silence, and other files are left alone."""
+
+from __future__ import annotations
+
+import json
+import uuid
+from pathlib import Path
+
+import pyarrow
+import pytest
+from pyarrow import feather, parquet
+
+from lightning_dopt.files import read_text
+from recipes.llm.classify import LabeledTexts
+from recipes.llm.finetune import TextData
+from recipes.llm.inputs import PromptInputs
+from tests.support.layouts import MODEL, advised, image, images, sizes, texts, write
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+LABELS = ["cat", "dog"] * 6
+
+
+@pytest.fixture(autouse=True)
+def _in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def photos(root: str = "data/photos") -> None:
+    for k, label in enumerate(LABELS):
+        write(f"{root}/{label}/{k}.png", image(k))
+
+
+def records(path: str, kind: type[TextData] = TextData, **options) -> list:
+    data = kind(path, val_fraction=0.0, **options)
+    data._read(MODEL)
+    return [record for file in data._files for _, record in data._records(file)]
+
+
+@pytest.mark.parametrize("place", ["data", "data/tickets", "data/meta"])
+@pytest.mark.parametrize("entry", ["{k}", "{k}.png", "sketches/{label}/{k}.png"])
+def test_the_lists_of_other_data_divide_nothing(place: str, entry: str) -> None:
+    photos()
+    entries = [entry.format(k=k, label=label) for k, label in enumerate(LABELS)]
+    for split, own in {"train": entries[:4], "test": entries[4:]}.items():
+        write(f"{place}/{split}.csv", [{"id": each, "intent": "refund"} for each in own])
+        write(f"{place}/{split}.txt", own)
+        write(f"{place}/{split}.json", json.dumps(own))
+    assert sizes(images("data/photos")) == [12, 0, 0]
+
+
+@pytest.mark.parametrize("entry", ["{}", "{}.png", "photos/{}.png", "/mnt/old/photos/{}.png", ".\\{}.png"])
+def test_a_list_with_the_paths_of_the_images_is_followed_and_named(entry: str, capsys, monkeypatch) -> None:
+    monkeypatch.setattr("recipes.vision.pictures.rank_zero_info", print)
+    photos()
+    write("data/meta/test.txt", [entry.format("cat/0"), entry.format("dog/1"), "sketches/cat/2.png"])
+    assert images("data/photos")["test"] == [(0, "cat"), (1, "dog")]
+    assert f"splits: {Path('data/meta/test.txt')}" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("name", "pattern"), [("data/test.txt", "test.txt"), ("far/away/test.txt", "far/*/*.txt")])
+def test_a_list_that_the_user_names_needs_no_paths(name: str, pattern: str) -> None:
+    photos()
+    write(name, ["0", "1"])
+    assert sizes(images("data/photos")) == [12, 0, 0]
+    assert sizes(images("data/photos", split_by=pattern)) == [10, 0, 2]
+
+
+@pytest.mark.parametrize(
+    "labels",
+    [
+        ["-1", "0", "1"],
+        ["deer", "empty", "unknown"],
+        ["1", "2", "K"],
+        ["billing", "billing/refund", "none"],
+    ],
+)
+def test_ordinary_labels_are_classes(labels: list[str]) -> None:
+    truth = list(enumerate(labels * 2))
+    write("a.csv", [{"text": f"t{k}", "label": label} for k, label in truth])
+    write("a.parquet", [{"image": image(k), "label": label} for k, label in truth])
+    assert texts("a.csv")["train"] == images("a.parquet")["train"] == truth
+
+
+def test_rare_classes_are_trained_on_and_counted() -> None:
+    labels = [*LABELS * 10, *(f"rare{k}" for k in range(30))]
+    write("a.csv", [{"text": f"t{k}", "label": label} for k, label in enumerate(labels)])
+    assert {label for _, label in texts("a.csv", val_fraction=0.3)["train"]} == set(labels)
+    assert "32 classes; 30 with one example: 'rare0'" in LabeledTexts("a.csv").preview(MODEL)
+
+
+def test_validation_may_have_a_class_of_its_own_but_not_only_such() -> None:
+    write("set/train.csv", [{"text": f"t{k}", "label": label} for k, label in enumerate(LABELS)])
+    write("set/val.csv", [{"text": "t50", "label": "cat"}, {"text": "t51", "label": "fox"}])
+    assert "3 classes" in LabeledTexts("set").preview(MODEL)
+    write("set/val.csv", [{"text": "t50", "label": "0"}, {"text": "t51", "label": "1"}])
+    with pytest.raises(ValueError, match=r"--data\.classes"):
+        LabeledTexts("set").preview(MODEL)
+
+
+def test_advice_spells_out_any_number_of_classes() -> None:
+    labels = ["?", *(f"kind{k}" for k in range(50))] * 3
+    write("a.csv", [{"text": f"t{k}", "label": label} for k, label in enumerate(labels)])
+    with pytest.raises(ValueError, match=r"--data\.classes") as refusal:
+        LabeledTexts("a.csv").preview(MODEL)
+    assert "51 classes" in LabeledTexts("a.csv", **advised(refusal.value, 1)).preview(MODEL)
+
+
+def test_a_few_disputed_images_are_left_out_and_many_are_refused(capsys) -> None:
+    rows = [{"file": f"{k}.png", "label": label} for k, label in enumerate(LABELS)]
+    for k in range(12):
+        write(f"set/{k}.png", image(k))
+    write("set/a.csv", [*rows, {"file": "0.png", "label": "dog"}, rows[0]])
+    assert images("set")["train"] == list(enumerate(LABELS))[1:]
+    assert "1 file(s) with several classes" in capsys.readouterr().err
+    write("set/a.csv", rows + [row | {"label": "outdoors"} for row in rows])
+    with pytest.raises(ValueError, match="only one class"):
+        images("set")
+
+
+@pytest.mark.parametrize("read", [texts, images])
+@pytest.mark.parametrize("name", ["a.parquet", "a.arrow"])
+def test_unused_columns_may_have_any_type(read, name: str) -> None:
+    columns = {"text": [f"t{k}" for k in range(12)], "image": list(map(image, range(12))), "label": LABELS}
+    columns["site"] = pyarrow.array([[("a", "b")]] * 12, pyarrow.map_(pyarrow.string(), pyarrow.string()))
+    if hasattr(pyarrow, "uuid"):
+        columns["uuid"] = pyarrow.array([uuid.UUID(int=k).bytes for k in range(12)], pyarrow.uuid())
+    (parquet.write_table if name == "a.parquet" else feather.write_feather)(pyarrow.table(columns), name)
+    assert read(name)["train"] == list(enumerate(LABELS))
+
+
+@pytest.mark.parametrize(
+    ("name", "cell", "text"),
+    [
+        ("notice", "The shop opens at {}.", "The shop opens at 0."),
+        ("notice", "商店每天早上{}点开门营业", "商店每天早上0点开门营业"),
+        ("passage", "At 9.", "At 9."),
+        ("choices", ["9", "10"], "9\n10"),
+    ],
+)
+def test_an_unused_input_needs_a_decision_and_the_advice_loses_nothing(name: str, cell, text: str) -> None:
+    cells = [cell.format(k) if isinstance(cell, str) else cell for k in range(6)]
+    rows = [{"id": k, "question": f"When {k}?", name: cells[k], "answer": "9"} for k in range(6)]
+    write("a.jsonl", [*rows, rows[0] | {"question": "And?", "input": "Sunday"}])
+    with pytest.raises(ValueError, match=name) as refusal:
+        records("a.jsonl")
+    joined, alone = (advised(refusal.value, k) for k in (0, 1))
+    prompts = [record.messages[0]["content"] for record in records("a.jsonl", **joined)]
+    assert (prompts[0], prompts[-1]) == (f"When 0?\n\n{text}", f"And?\n\nSunday\n\n{text}")
+    assert records("a.jsonl", **alone)[-1].messages[0]["content"] == "And?\n\nSunday"
+    inputs = PromptInputs("a.jsonl", columns=joined["columns"][:-1])
+    inputs.setup("predict")
+    assert [chat.messages[0]["content"] for chat in inputs._contents] == prompts
+
+
+def test_an_unused_text_of_a_classifier_needs_a_decision() -> None:
+    write("a.csv", [{"question": "Why?", "story": f"It was late {k}.", "label": LABELS[k]} for k in range(12)])
+    with pytest.raises(ValueError, match="story") as refusal:
+        records("a.csv", LabeledTexts)
+    assert records("a.csv", LabeledTexts, **advised(refusal.value))[0].texts == ("Why?", "It was late 0.")
+
+
+def test_ids_addresses_repetitions_and_remarks_need_no_decision() -> None:
+    more = {"id": str(uuid.UUID(int=7)), "url": "https://example.org/help/opening", "at": "2024-01-01 12:00:00"}
+    more["topic"] = "Opening hours and holidays"
+    rows = [{"instruction": f"Q{k}?", "output": "A", "text": f"Answer this. Q{k}? A", **more} for k in range(40)]
+    write("a.jsonl", [rows[0] | {"remark": "Ask the manager about this."}, *rows[1:]])
+    assert len(records("a.jsonl")) == 40
+
+
+def test_a_misspelled_part_of_a_prompt_is_refused() -> None:
+    write("a.jsonl", [{"question": "When?", "passage": "At 9.", "answer": "9"}])
+    with pytest.raises(ValueError, match=r"--data\.columns names"):
+        records("a.jsonl", columns=["question", "pasage", "answer"])
+
+
+@pytest.mark.parametrize(
+    ("encoding", "text"),
+    [("cp1252", "5 € café"), ("gb18030", "联通 你好"), ("utf-16-le", "a b"), ("iso2022_jp", "日本 語")],
+)
+def test_an_encoding_is_only_for_the_files_that_are_not_utf8(encoding: str, text: str) -> None:
+    for start in ("", "plain\n" * 20_000):
+        for own in (encoding, "utf-8"):
+            write("a.txt", (start + text).encode(own))
+            assert read_text("a.txt", encoding) == start + text
+
+
+@pytest.mark.parametrize("save", ["to_json", "to_parquet"])
+def test_calls_have_only_their_own_arguments_in_any_format(save: str) -> None:
+    datasets = pytest.importorskip("datasets")
+
+    def row(name: str, arguments: dict) -> dict:
+        parameters = {"properties": {key: {"type": "integer"} for key in arguments}, "required": list(arguments)}
+        call = {"type": "function", "function": {"name": name, "arguments": arguments}}
+        messages = [{"role": "user", "content": name}, {"role": "assistant", "content": "", "tool_calls": [call]}]
+        return {"messages": messages, "tools": [{"function": {"name": name, "parameters": parameters}}]}
+
+    rows = [row("count", {"box": 2}), row("dim", {"level": 3, "until": None})]
+    name = "a.jsonl" if save == "to_json" else "a.parquet"
+    getattr(datasets.Dataset.from_list(rows), save)(name)
+    found = [record for _, record in TextData(name)._records(Path(name))]
+    assert [{"messages": chat.messages, "tools": chat.tools} for chat in found] == rows
