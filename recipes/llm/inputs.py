@@ -97,7 +97,7 @@ class _PromptColumns(_InputColumns):
         messages = list(record.messages)
         while messages and messages[-1]["role"] == "assistant":
             messages.pop()
-        return Chat(messages, record.tools)
+        return Chat(messages, record.tools, record.options)
 
 
 class _FileInputs(Inputs):
@@ -252,7 +252,12 @@ def _of_chat(tokenizer: Any, chat: Chat) -> list[int]:
     template = None if tokenizer.chat_template else plain_template(tokenizer)
     try:
         text = tokenizer.apply_chat_template(
-            chat.messages, tools=chat.tools, chat_template=template, tokenize=False, add_generation_prompt=True
+            chat.messages,
+            tools=chat.tools,
+            chat_template=template,
+            tokenize=False,
+            add_generation_prompt=True,
+            **chat.options or {},
         )
     except TemplateError as error:
         raise InputError(

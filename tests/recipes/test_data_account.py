@@ -275,7 +275,9 @@ def test_shards_that_may_be_splits_are_not_joined() -> None:
         ("division.csv", ["train,test", "1.png,0.png", "2.png,"]),
     ],
 )
-def test_a_file_that_may_list_held_out_images_stops_a_run_if_it_is_among_them_or_has_their_paths(path: str, name: str, content) -> None:
+def test_a_file_that_may_list_held_out_images_stops_a_run_if_it_is_among_them_or_has_their_paths(
+    path: str, name: str, content
+) -> None:
     for k, label in enumerate(LABELS):
         write(f"set/images/{label}/{k}.png", image(k))
     write(f"set/{name}", content)

@@ -1,17 +1,18 @@
-"""Tokenize a chat by the model's template, such that every answer is trained on whole, once, and with its end."""
+"""Tokenize a chat by the model's template, such that every answer is trained on whole, once, after its prompt and with its end."""
 
 from __future__ import annotations
 
 import os
 import re
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import compress
 from typing import Any
 
 from lightning_dopt.errors import RefusalError
 
-from . import written
+from . import prompts, written
 from .encoding import Encoded, Encoder
 from .messages import Message
 from .records import Chat
@@ -38,6 +39,8 @@ class Draft:
     text: str
     answers: dict[int, Span]
     messages: list[Message]
+    prompts: list[int]
+    """The places at which the generation prompt of an answer ends."""
 
 
 class ChatTokens:
@@ -47,7 +50,8 @@ class ChatTokens:
 
     * Spaces that the template trims stay.
     * A last answer without an end gets one, and reasoning that the template cuts from it is put back.
-    * An earlier answer that has lost something, such as its reasoning, becomes the last one of an example of its own.
+    * A last answer is moved behind the generation prompt, which the model gets in use.
+    * An earlier answer that has lost something, such as its reasoning or its prompt, ends an example of its own.
 
     Args:
         tokenizer: One of ``transformers``.
@@ -77,8 +81,13 @@ class ChatTokens:
         self._end = re.compile(rf"\s*(?:{any_end})")
 
     def template_for(self, chat: Chat) -> Template:
-        """Return the template that writes a chat."""
-        return self.tool_template if chat.tools else self.template
+        """Return the template that writes a chat, with its options."""
+        template = self.tool_template if chat.tools else self.template
+        options = chat.options or {}
+        reasons = any(is_answer(message) and written.has_reasoning(message) for message in chat.messages)
+        if reasons and template.thinking.keys().isdisjoint(options):
+            options = template.thinking | options
+        return template.given(options) if options else template
 
     def drafts(self, chat: Chat) -> list[Draft]:
         """Return the text of each example of a chat; most chats have one.
@@ -95,7 +104,7 @@ class ChatTokens:
         drafts = []
         # Each example ends with the last answer that is left, and also trains the earlier ones that the template keeps whole.
         while remaining:
-            draft = self._draft(template, Chat(messages[: remaining[-1] + 1], chat.tools), remaining)
+            draft = self._draft(template, replace(chat, messages=messages[: remaining[-1] + 1]), remaining)
             drafts.append(draft)
             remaining = [k for k in remaining if k not in draft.answers]
         return drafts[::-1]
@@ -122,17 +131,24 @@ class ChatTokens:
         for k in remaining:
             messages[k] = _guarded(messages[k])
         text = template.write(messages, chat.tools)
-        spans = self._spans(template, messages, chat.tools, text, remaining)
+        asked = {k: template.try_write(messages[:k], chat.tools, prompt=True) for k in remaining}
+        spans = self._spans(template, messages, chat.tools, text, asked)
         start, end = spans.pop(last)
+        whole = text
 
         if written.lost_from(answer, text[start:end]):
-            mended, (start, end) = self._verbatim(template, messages, chat.tools, answer)
-            lost = written.lost_from(answer, mended[start:end])
+            text, (start, end) = self._verbatim(template, messages, chat.tools, answer, asked[last])
+            lost = written.lost_from(answer, text[start:end])
             if lost:
                 raise LostError(f"{lost} of message {last + 1}")
-            # The span of an earlier answer stays valid only if the text up to its end is the same.
-            spans = {k: span for k, span in spans.items() if text[: span.end] == mended[: span.end]}
-            text = mended
+        if not text.startswith(asked[last]):
+            history = template.try_write(messages[:last], chat.tools)
+            reasons = written.has_reasoning(answer)
+            following = prompts.continuation(template, asked[last], history, text[:end], start, reasons)
+            if following is None or written.lost_from(answer, following):
+                raise LostError(f"ends its prompt such that message {last + 1} cannot follow, as if thinking were off")
+            text = asked[last] + following
+            start, end = len(asked[last]), len(text)
         _check_context(text, chat, remaining)
 
         if not self._is_ended(text[start:end]):
@@ -141,10 +157,17 @@ class ChatTokens:
             end = len(text)
         answers = {}
         for k, span in spans.items():
-            if span.end <= start and self._is_whole(chat.messages[k], text[span.start : span.end]):
+            # The span of an earlier answer stays valid only if the text up to its end is the same.
+            is_in_place = span.end <= start and text.startswith(whole[: span.end]) and text.startswith(asked[k])
+            if is_in_place and self._is_whole(chat.messages[k], text[span.start : span.end]):
                 answers[k] = span
         answers[last] = Span(start, end)
-        return Draft(text, answers, chat.messages)
+        ends = []
+        for k, span in answers.items():
+            if asked[k] and template.has_prompt(messages[:k], chat.tools):
+                answers[k] = Span(len(asked[k]), span.end)
+                ends.append(len(asked[k]))
+        return Draft(text, answers, chat.messages, ends)
 
     def _is_whole(self, answer: Message, found: str) -> bool:
         """Check that a passage has an answer, its end, and no later message."""
@@ -156,7 +179,7 @@ class ChatTokens:
         return answer.rstrip().endswith(tuple(self.ends))
 
     def _verbatim(
-        self, template: Template, messages: list[Message], tools: list[Any] | None, answer: Message
+        self, template: Template, messages: list[Message], tools: list[Any] | None, answer: Message, prompt: str
     ) -> tuple[str, Span]:
         """Write the last answer past the template, which only sees a stand-in. Return the text, and the answer in it."""
         content = answer["content"]
@@ -166,7 +189,7 @@ class ChatTokens:
         messages = [*messages[:-1], other]
         text = template.write(messages, tools)
         last = len(messages) - 1
-        start, end = self._spans(template, messages, tools, text, [last])[last]
+        start, end = self._spans(template, messages, tools, text, {last: prompt})[last]
         head, found, tail = text[:end].partition(STAND_IN)
         if not found:
             return text, Span(start, end)
@@ -179,12 +202,12 @@ class ChatTokens:
         return text, Span(min(start, len(head)), len(text))
 
     def _spans(
-        self, template: Template, messages: list[Message], tools: list[Any] | None, text: str, indices: list[int]
+        self, template: Template, messages: list[Message], tools: list[Any] | None, text: str, asked: dict[int, str]
     ) -> dict[int, Span]:
-        """Find answers in the text of their chat, each with its end if one follows."""
-        spans = {k: self._span(template, messages, tools, text, k) for k in indices}
+        """Find the answers to some prompts in the text of their chat, each with its end if one follows."""
+        spans = {k: self._span(template, messages, tools, text, k, prompt) for k, prompt in asked.items()}
         # Markers do not tell the answers apart: they only widen what is found, and only if all answers count.
-        if len(indices) == sum(message["role"] == "assistant" for message in messages):
+        if len(asked) == sum(message["role"] == "assistant" for message in messages):
             marks = template.marks(messages, tools, text)
             spans = {k: _widened(span, marks) for k, span in spans.items()}
         for k, (start, end) in spans.items():
@@ -197,25 +220,22 @@ class ChatTokens:
         return spans
 
     def _span(
-        self, template: Template, messages: list[Message], tools: list[Any] | None, text: str, index: int
+        self, template: Template, messages: list[Message], tools: list[Any] | None, text: str, index: int, before: str
     ) -> Span:
-        """Find the characters of one answer."""
-        if index:
-            before = _try_write(template, messages[:index], tools, prompt=True)
-            after = text
-            if index + 1 < len(messages):
-                after = _try_write(template, messages[: index + 1], tools)
-            only_appends = before and after.startswith(before) and text.startswith(after)
-            if only_appends:
-                # Without a generation prompt, the header of the role would count as a part of the answer.
-                situation = messages[index - 1]["role"], bool(tools)
-                if situation not in template.has_prompt:
-                    template.has_prompt[situation] = before != _try_write(template, messages[:index], tools)
-                if template.has_prompt[situation] and self._is_ended(after[len(before) :]):
-                    return Span(len(before), len(after.rstrip()))
+        """Find the characters of one answer, whose prompt is ``before``."""
+        stand_in = {"role": "assistant", "content": STAND_IN}
+        after = text if index + 1 == len(messages) else template.try_write(messages[: index + 1], tools)
+        only_appends = before and after.startswith(before) and text.startswith(after)
+        if only_appends and self._is_ended(after[len(before) :]):
+            head = before
+            if not template.has_prompt(messages[:index], tools):
+                # The header of the role, if there is one, would count as a part of the answer.
+                head = template.try_write([*messages[:index], stand_in], tools).partition(STAND_IN)[0]
+            if head.startswith(before):
+                return Span(_common_length(head, text), len(after.rstrip()))
         # The template writes a message differently once others follow: see what changes with another content.
-        other = [*messages[:index], {"role": "assistant", "content": STAND_IN}, *messages[index + 1 :]]
-        head, found, tail = _try_write(template, other, tools).partition(STAND_IN)
+        other = [*messages[:index], stand_in, *messages[index + 1 :]]
+        head, found, tail = template.try_write(other, tools).partition(STAND_IN)
         if not found:
             return Span(0, 0)
         start = _common_length(head, text)
@@ -231,6 +251,10 @@ class ChatTokens:
         return list(map(self._checked, drafts, texts, encoded))
 
     def _checked(self, draft: Draft, text: str, encoded: Encoded) -> Tokens | None:
+        # The backend would build its lists again at each access.
+        encoded = Encoded(encoded.ids, (), encoded.offsets)
+        for place in draft.prompts:
+            encoded = self._divided(encoded, text, place)
         ids = encoded.ids
         trained = [False] * len(ids)
         for span in draft.answers.values():
@@ -250,6 +274,21 @@ class ChatTokens:
         if ids[:2] == [self._bos_id] * 2:
             return ids[1:], trained[1:]
         return ids, trained
+
+    def _divided(self, encoded: Encoded, text: str, place: int) -> Encoded:
+        """Divide a token that spans the end of a prompt, such as two line breaks: in use, the prompt is tokenized alone."""
+        offsets = encoded.offsets
+        k = bisect_left(offsets, (place, 0)) - 1
+        if k < 0 or offsets[k][1] <= place:
+            return encoded
+        spans = [(offsets[k][0], place), (place, offsets[k][1])]
+        parts = [(token, span) for span in spans for token in self._encode(text[slice(*span)])]
+        ids = [token for token, _ in parts]
+        spelled = self.tokenizer.convert_ids_to_tokens
+        if "".join(spelled(ids)) != spelled(encoded.ids[k]):  # some tokenizers begin each text with a space
+            return encoded
+        places = [*offsets[:k], *(span for _, span in parts), *offsets[k + 1 :]]
+        return Encoded([*encoded.ids[:k], *ids, *encoded.ids[k + 1 :]], (), places)
 
     def _within(self, span: Span, text: str, encoded: Encoded) -> Iterable[int]:
         """Return the places of the tokens that overlap a span."""
@@ -277,16 +316,6 @@ def is_answer(message: Message) -> bool:
     """Check for a message of the assistant that is not empty, and not excluded by ``"weight": 0``."""
     said = bool(message["content"].strip() or message.get("tool_calls"))
     return message["role"] == "assistant" and said and message.get("weight") != 0
-
-
-def _try_write(template: Template, messages: list[Message], tools: list[Any] | None, prompt: bool = False) -> str:
-    """Write a chat that was cut or changed; nothing if the template refuses it, such as for a tool's result without a call."""
-    from jinja2 import TemplateError
-
-    try:
-        return template.write(messages, tools, prompt=prompt)
-    except TemplateError:
-        return ""
 
 
 def _guarded(answer: Message) -> Message:

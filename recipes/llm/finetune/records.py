@@ -45,10 +45,11 @@ class Text:
 
 @dataclass(frozen=True)
 class Chat:
-    """Messages with ``role`` and ``content``, and the tools that the assistant may call."""
+    """Messages with ``role`` and ``content``, the tools that the assistant may call, and the options of the template."""
 
     messages: list[Message]
     tools: list[Any] | None = None
+    options: dict[str, Any] | None = None
 
     @property
     def size(self) -> int:
@@ -68,6 +69,7 @@ _TEXTS = ("text", "content", "document", "body")
 _SYSTEMS = ("system", "system_prompt", "system_message")
 _HISTORIES = ("history", "chat_history")
 _TOOLS = ("tools", "functions")
+_OPTIONS = "chat_template_kwargs"
 _ASKS_AGAIN = (
     "have a question after their prompt; if the answers are whole chats, pass only their column in --data.columns"
 )
@@ -184,7 +186,7 @@ class Columns:
 
     def wanted(self, names: Sequence[str]) -> list[str]:
         """Return all columns that a row with these may use."""
-        return [*self.fit(names), *_CONTEXTS, *_QUESTIONS, *_SYSTEMS, *_HISTORIES, *_TOOLS]
+        return [*self.fit(names), *_CONTEXTS, *_QUESTIONS, *_SYSTEMS, *_HISTORIES, *_TOOLS, _OPTIONS]
 
     def lacking(self, names: Iterable[str]) -> str:
         """Say that a row with these columns has none to train on."""
@@ -357,7 +359,7 @@ def _first_in(names: Iterable[str], present: Container[str]) -> str | None:
 
 
 def _whole_chat(cells: _Cells, messages: list[Message]) -> Chat:
-    """Add the history, the system message and the tools that a row has in other columns."""
+    """Add the history, the system message, the tools and the template's options that a row has in other columns."""
     history = cells.first(_HISTORIES)
     if history:
         start = 0
@@ -368,9 +370,18 @@ def _whole_chat(cells: _Cells, messages: list[Message]) -> Chat:
     if system and all(message["role"] != "system" for message in messages):
         messages.insert(0, {"role": "system", "content": as_text(cells.take(system), repr(system))})
     tools = cells.first(_TOOLS)
-    if not tools:
-        return Chat(messages)
-    return Chat(messages, as_list(cells.take(tools), tools) or None)
+    listed = as_list(cells.take(tools), tools) if tools else []
+    return Chat(messages, listed or None, _options(cells.take(_OPTIONS)))
+
+
+def _options(cell: Any) -> dict[str, Any] | None:
+    """Return the options of the template, without the nulls by which a table gives all rows the same keys."""
+    if cell is None:
+        return None
+    (options,) = as_list([cell], _OPTIONS)
+    if not isinstance(options, dict):
+        raise RefusalError(f"{_OPTIONS!r} must be an object, or one written as JSON, not {str(cell)[:60]!r}")
+    return {key: value for key, value in options.items() if value is not None} or None
 
 
 def _context(messages: list[Message]) -> list[Message]:

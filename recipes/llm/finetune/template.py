@@ -5,9 +5,13 @@
 | is missing | ``User: ...`` and ``Assistant: ...`` lines; the export has this template |
 | trims an answer, or cuts reasoning from the last one | the answer is put back |
 | writes no end after the last answer | the token that opens the next turn is added, or else the end of a text |
-| cuts reasoning or the end from an earlier answer | that answer gets an example of its own; a private run, which protects examples, refuses the chat |
+| ends its generation prompt otherwise than it begins an answer | the answer follows that prompt, and closes a reasoning that the prompt has opened |
+| cuts reasoning or the end from an earlier answer, or writes it after another prompt | that answer gets an example of its own; a private run, which protects examples, refuses the chat |
 | leaves out a tool call, an argument, a field of reasoning or a message | refused, with file, line and what is lost |
 | does not use ``tools`` or another key of a message | a warning |
+
+The template gets a row's ``chat_template_kwargs``. Unless they say otherwise, thinking is on for a chat whose answers have
+reasoning. If a model will answer without thinking, give ``{"enable_thinking": false}``: the examples then have that prompt.
 
 Start and end tokens are not doubled. A chat is left out with a warning if an answer has an end token in its middle, or
 characters that the tokenizer lacks. A token without an embedding is refused. Templates that write the date get 1 January 2025,
@@ -19,8 +23,10 @@ recipe appends that model's stop token to a last answer that ends with a differe
 
 from __future__ import annotations
 
+import copy
 import json
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import date
 from itertools import accumulate, product
@@ -105,6 +111,8 @@ class Template:
         call_closing: The token that ends an answer with tool calls.
         ends: All tokens that end an answer.
         repeats: Whether it writes an answer more than once.
+        thinking: The options that let the model reason.
+        thought_tags: What opens a reasoning, and what closes it.
     """
 
     def __init__(self, tokenizer: Any, source: str) -> None:
@@ -118,12 +126,35 @@ class Template:
         self._special = re.compile("|".join(map(re.escape, sorted(special, key=len, reverse=True))))
         self._style = _CallStyle()
         self._takes_reasoning = False
-        self.has_prompt: dict[tuple[str, bool], bool] = {}
-        """Whether it writes a generation prompt, by the role of the last message and the presence of tools."""
+        self._options: Mapping[str, Any] = {}
+        self._has_prompt: dict[tuple[str, bool, str], bool] = {}
         self.ends: list[str] = []
         closes = self._try_answer()
         self._try_calls(closes)
         self._try_reasoning()
+        self._try_thinking()
+
+    def given(self, options: Mapping[str, Any]) -> Template:
+        """Return this template with the values of its variables."""
+        template = copy.copy(self)
+        template._options = options
+        return template
+
+    def has_prompt(self, messages: list[Message], tools: list[Any] | None) -> bool:
+        """Check that a generation prompt adds something to these messages."""
+        situation = messages[-1]["role"], bool(tools), repr(self._options)
+        if situation not in self._has_prompt:
+            self._has_prompt[situation] = self.try_write(messages, tools, True) != self.try_write(messages, tools)
+        return self._has_prompt[situation]
+
+    def try_write(self, messages: list[Message], tools: list[Any] | None, prompt: bool = False) -> str:
+        """Write a chat that was cut or changed; nothing if the template refuses it, such as a tool's result without a call."""
+        from jinja2 import TemplateError
+
+        try:
+            return self.write(messages, tools, prompt=prompt) if messages else ""
+        except TemplateError:
+            return ""
 
     def write(self, messages: list[Message], tools: list[Any] | None = None, *, prompt: bool = False) -> str:
         """Return the text of a chat; with ``prompt``, up to where the model begins its answer."""
@@ -142,7 +173,7 @@ class Template:
     def _apply(self, source: str, messages: list[Message], tools: list[Any] | None, prompt: bool) -> str:
         shaped = [self._shaped(message) for message in messages]
         text: str = self.tokenizer.apply_chat_template(
-            shaped, tools=tools, chat_template=source, tokenize=False, add_generation_prompt=prompt
+            shaped, tools=tools, chat_template=source, tokenize=False, add_generation_prompt=prompt, **self._options
         )
         return text
 
@@ -209,6 +240,18 @@ class Template:
         self._takes_reasoning = "trial_thought" in text
         between = text.partition("trial_thought")[2].partition(STAND_IN)[0]
         self.ends = [end for end in dict.fromkeys(self.ends) if end not in between] or self.ends[:1]
+
+    def _try_thinking(self) -> None:
+        """Find the options that switch reasoning on, and the tags around it."""
+        self.thinking = {"enable_thinking": True}
+        if self.given(self.thinking)._trial(prompt=True).rstrip().endswith("</think>"):
+            # Only then, since other templates use this name for other things.
+            self.thinking["thinking"] = True
+        answer = {"role": "assistant", "reasoning_content": "trial_thought", "content": STAND_IN}
+        around = re.search(
+            rf"(<[^<]*)trial_thought(.+?){STAND_IN}", self.given(self.thinking)._trial(answer), re.DOTALL
+        )
+        self.thought_tags = (around[1].rstrip(), around[2].strip()) if around else ("<think>", "</think>")
 
     def _opening(self, following: str) -> str:
         """Return the token that opens the next message, which then ends this one; or else the end of a text."""

@@ -27,6 +27,11 @@ def reasoning_in(thought: str) -> str:
     return _THOUGHT.sub(r"\1", thought).strip()
 
 
+def has_reasoning(answer: Message) -> bool:
+    """Check for reasoning, in its field or in the content."""
+    return bool(answer.get("reasoning_content", "").strip() or reasoning_in(without_thought(answer["content"])[0]))
+
+
 def parts(answer: Message) -> Iterator[tuple[str, list[str]]]:
     """Yield what each part of an answer is, and its spellings, one of which must be trained on."""
     thought, visible = without_thought(answer["content"])
