@@ -35,7 +35,8 @@ class Classifier(LightningModule):
 export.export_checkpoint("last.ckpt", "my_model")  # the command, from Python
 ```
 
-A model with a class of configuration of your own is exported as the state dict of its module. Prompt tuning is refused.
+A model with a class of configuration of your own is exported as the state dict of its module. The export of prompt tuning is
+refused. An adapter on a quantized model is merged into that model's rounded weights, which are loaded again by its name.
 
 For timm, write the entry yourself: ``kind`` (``"timm"``), ``prefix``, ``name``, ``num_classes``, ``in_chans``, ``label_names``,
 ``pretrained_cfg`` (with ``input_size``, ``mean`` and ``std``), and optionally ``model_args``.

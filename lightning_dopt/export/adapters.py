@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.export.causal_lm import describe
+from lightning_dopt.export.causal_lm import ADAPTER, describe
 from lightning_dopt.files import first_line
 from lightning_dopt.pretrained import causal_lm
 
@@ -23,7 +23,7 @@ TRAINING = "adapter_training.json"
 
 def write_training(about: Mapping[str, Any], folder: Path) -> None:
     """Write :data:`TRAINING` from the description in a checkpoint."""
-    facts = {key: about[key] for key in ("start", "checksum", "stops", "vocabulary", "card") if key in about}
+    facts = {key: about[key] for key in ("start", "loading", "checksum", "stops", "vocabulary", "card") if key in about}
     if facts:
         (folder / TRAINING).write_text(json.dumps(facts, indent=2) + "\n", encoding="utf-8")
 
@@ -60,7 +60,7 @@ def load(folder: Path, base: str | None = None, *, dequantize: bool = False) -> 
         )
     name = base or base_name(folder)
     training = read_training(folder)
-    start = training.get("start", {})
+    start = training.get("start", training.get("loading", {}))
     try:
         model = causal_lm.load(name, dtype=start.get("dtype", "float32"), quantize=start.get("quantize"))
     except (OSError, ValueError) as error:
@@ -94,8 +94,8 @@ def merged(folder: Path, base: str | None = None) -> tuple[dict[str, Any], dict[
     return model.state_dict(), about
 
 
-def merged_state(skeleton: Any, state: dict[str, Any], folder: Path) -> dict[str, Any]:
-    """Merge the adapter in a state dict, and delete its configuration from the folder."""
+def merged_state(skeleton: Any, state: dict[str, Any], folder: Path, merged_layers: Sequence[str]) -> dict[str, Any]:
+    """Merge the adapter in a state dict, but for the layers that hold it already, and delete its configuration from the folder."""
     import peft
 
     config = peft.PeftConfig.from_pretrained(str(folder))
@@ -111,6 +111,8 @@ def merged_state(skeleton: Any, state: dict[str, Any], folder: Path) -> dict[str
         skeleton.load_state_dict(state, assign=True)
     except RuntimeError as error:
         raise RefusalError(f"the weights do not fit the model: {' '.join(str(error).split())[:300]}") from error
+    for name in merged_layers:
+        skeleton.get_submodule(name).merged_adapters = [ADAPTER]
     return dict(_merge(model).state_dict())
 
 
@@ -118,7 +120,7 @@ def _merge(model: Any) -> Any:
     """Let ``peft`` merge an adapter. Tied layers get parameters of their own first, since it may adapt only one of them."""
     model.load_state_dict(model.state_dict(), assign=True)
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*(tie_word_embeddings|tied)")
+        warnings.filterwarnings("ignore", ".*(tie_word_embeddings|tied|[Aa]lready)")
         whole = model.merge_and_unload(safe_merge=True)  # otherwise it writes into the memory that they still share
     vars(whole).pop("peft_config", None)
     return whole

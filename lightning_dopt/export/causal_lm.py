@@ -6,6 +6,7 @@ import io
 import json
 import shutil
 import tempfile
+import warnings
 import zipfile
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -14,7 +15,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt.errors import RefusalError
 from lightning_dopt.lowrank.convert import conversions
 from lightning_dopt_command.system.files import in_order
 
@@ -34,15 +34,18 @@ def describe(
         files: Are exported with it, such as the settings of a processor of images.
         merge: Export a whole model, into which ``peft`` merges the adapter. Checkpoints must hold all of them.
 
-    Raises:
-        ValueError: no export would give the model's outputs, as with prompt tuning or with another active adapter.
+    If no export would give the model's outputs, as with prompt tuning or with another active adapter, this warns, and the export
+    is refused. The checkpoint is saved all the same.
     """
     if reason := obstacle(model):
-        raise RefusalError(
-            f"describe: {reason} cannot be exported; remove this call, and use the model's save_pretrained()"
-        )
-    adapter: Any = getattr(model, "peft_config", {}).get(ADAPTER)
-    is_whole = merge or adapter is None
+        refusal = f"{reason} cannot be exported; load the checkpoint, and use the model's save_pretrained()"
+        warnings.warn(f"describe: {refusal}", stacklevel=2)
+        return {"kind": "refused", "reason": refusal}
+    # Without its layers an adapter was merged and unloaded, which leaves its configuration behind.
+    adapter: Any = getattr(model, "peft_config", {}).get(ADAPTER) if _adapted(model) else None
+    loading = _loading(model) if adapter is not None else {}
+    # Peft cannot merge into the quantized weights of a state dict, so the export loads that base again.
+    is_whole = adapter is None or (merge and not loading)
     if is_whole and hasattr(model, "get_base_model"):
         model, prefix = model.get_base_model(), f"{prefix}base_model.model."
     with tempfile.TemporaryDirectory() as folder:
@@ -59,11 +62,13 @@ def describe(
     if not is_whole:
         trained = (name for name, parameter in model.named_parameters() if parameter.requires_grad)
         others = [name for name in trained if ADAPTER not in name.split(".")]  # such as biases
-        return {"kind": "peft", **about, "also_trained": others, **_resized(model, adapter.base_model_name_or_path)}
+        about |= {"also_trained": others, "wants_merge": merge, **loading}
+        return {"kind": "peft", **about, **_resized(model, adapter.base_model_name_or_path)}
     kind = next(cls for cls in type(model).__mro__ if cls.__module__.startswith("transformers."))
     about = {"kind": "transformers", **about, "class": kind.__name__}
     if adapter is not None:
         about["merges"] = True
+        about["merged_layers"] = [name for name, layer in _adapted(model).items() if getattr(layer, "merged", False)]
     elif converted := conversions(model, prefix):
         about["low_rank"] = converted
     return about
@@ -74,11 +79,25 @@ def obstacle(model: Any) -> str:
     configs = getattr(model, "peft_config", None)
     if not configs:
         return ""
-    layers = (layer for layer in model.modules() if hasattr(layer, "adapter_layer_names"))
-    active = {name for layer in layers for name in layer.active_adapters} or set(configs)
+    active = {name for layer in _adapted(model).values() for name in layer.active_adapters} or set(configs)
     if active != {ADAPTER}:
         return f"the active adapters {sorted(active)}, unlike {[ADAPTER]},"
     return str(configs[ADAPTER].peft_type.value) if configs[ADAPTER].is_prompt_learning else ""
+
+
+def _adapted(model: Any) -> dict[str, Any]:
+    """Return the layers that hold adapters."""
+    return {name: layer for name, layer in model.named_modules() if hasattr(layer, "adapter_layer_names")}
+
+
+def _loading(model: Any) -> dict[str, Any]:
+    """Return how to load the base of an adapter with the rounding that it was trained with; nothing if it has none."""
+    config = model.config.to_dict()
+    if not config.get("quantization_config"):
+        return {}
+    dtype = config.get("dtype") or config.get("torch_dtype") or "float32"
+    # JSON leaves only plain values, which every checkpoint can hold.
+    return {"loading": {"dtype": dtype, "quantize": json.loads(json.dumps(config["quantization_config"]))}}
 
 
 def has_own_config(about: Mapping[str, Any]) -> bool:

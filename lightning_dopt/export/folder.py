@@ -103,7 +103,7 @@ def export_checkpoint(
         if converted := in_checkpoints.conversions_in(saved, about):
             saved[formats.KEY] = {**about, "low_rank": converted}
             saved["state_dict"] = without_advice(saved["state_dict"])
-        if merge:
+        if merge or about.get("wants_merge"):
             saved |= _without_adapter(saved, base)
     if not saved["state_dict"]:
         raise RefusalError(f"{checkpoint} holds no weights")

@@ -48,6 +48,8 @@ def write(state: State, about: Mapping[str, Any] | None, folder: Path) -> str:
         notes.write_conversions(about["low_rank"], folder)
         return "lightning_dopt.lowrank.load(FOLDER, module)"
     kind, prefix = about.get("kind"), about.get("prefix", "")
+    if kind == "refused":
+        raise RefusalError(about["reason"])
     if kind not in _WRITERS:
         raise RefusalError(f"checkpoint[{KEY!r}] has the kind {kind!r}; known are {', '.join(_WRITERS)}")
     names = {name: name.replace("_orig_mod.", "") for name in state}  # torch.compile wraps modules
@@ -73,7 +75,7 @@ def _transformers(state: State, about: Mapping[str, Any], folder: Path) -> str:
     if "merges" in about:
         with torch.device("meta"):
             skeleton = kind(config)
-        state = adapters.merged_state(skeleton, state, folder)
+        state = adapters.merged_state(skeleton, state, folder, about.get("merged_layers", ()))
     elif "lora" in about:
         state = _merged(state, **about["lora"])
     converted = in_checkpoints.of_network(about)

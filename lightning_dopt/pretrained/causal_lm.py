@@ -7,6 +7,7 @@ import sys
 import zlib
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from importlib import import_module
 from typing import Any
 
 import torch
@@ -35,7 +36,7 @@ def load(
     *,
     attention: str | None = None,
     check: Callable[[Mapping[str, Any]], None] | None = None,
-    quantize: int | None = None,
+    quantize: int | Mapping[str, Any] | None = None,
     lora_alpha: float | None = None,
     lora_dropout: float | None = None,
     lora_targets: Sequence[str] | None = None,
@@ -48,10 +49,11 @@ def load(
         dtype: Data type of the pretrained weights; ``"auto"`` keeps that of the files. Adapters are float32.
         attention: The ``attn_implementation`` of ``transformers``; ``None`` lets it choose.
         check: Gets the report of ``transformers`` with ``missing_keys`` and ``unexpected_keys``, and may raise.
-        quantize: 4 keeps the matrices of the blocks as NormalFloat of ``bitsandbytes``.
+        quantize: 4 keeps the matrices of the blocks as NormalFloat of ``bitsandbytes``. A mapping is the
+            ``quantization_config`` of a loaded model.
         lora_alpha: Adapters are scaled by ``lora_alpha / lora``; ``None`` means twice the rank.
         lora_dropout: Dropout on the input of the adapters.
-        lora_targets: Only the linear layers with these names get adapters, such as ``q_proj``.
+        lora_targets: Only the linear layers and stacks of experts with these names get adapters, such as ``q_proj``.
     """
     import transformers
 
@@ -69,8 +71,10 @@ def load(
             # Weights are quantized on the CPU, since this rank has no device yet. The scales are not quantized as well:
             # they would then depend on the order of a sum.
             four_bits = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4", "bnb_4bit_compute_dtype": dtype}
-            settings: Any = transformers.BitsAndBytesConfig
-            options |= {"quantization_config": settings(**four_bits), "device_map": {"": "cpu"}}
+            quantizers: Any = import_module("transformers.quantizers")
+            settings = dict(quantize) if isinstance(quantize, Mapping) else four_bits
+            options["quantization_config"] = quantizers.AutoQuantizationConfig.from_dict(settings)
+            options["device_map"] = {"": "cpu"}
         auto: Any = transformers.AutoModelForCausalLM
         model, report = saved.from_pretrained(auto, name, **options)
         if check is not None:

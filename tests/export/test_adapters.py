@@ -44,11 +44,11 @@ def logits(model):
     return model.eval()(torch.arange(model.config.vocab_size)[None]).logits.detach()
 
 
-def save(config, merge=False, wraps=True, added=0):
+def save(config, merge=False, wraps=True, added=0, before=lambda model: model, **loading):
     """Write `last.ckpt`, and return the logits of its model."""
     words = tokenizers.models.WordLevel({f"w{k}": k for k in range(WORDS + added)}, "w0")
     tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizers.Tokenizer(words), eos_token="w1")
-    model = transformers.LlamaForCausalLM.from_pretrained(os.path.abspath("base"))
+    model = transformers.LlamaForCausalLM.from_pretrained(os.path.abspath("base"), **loading)
     model.resize_token_embeddings(WORDS + added, mean_resizing=False)
     if wraps:
         model = peft.get_peft_model(model, config)
@@ -57,6 +57,7 @@ def save(config, merge=False, wraps=True, added=0):
     for weight in model.parameters():
         if weight.requires_grad:
             weight.data += 0.1 * torch.randn_like(weight)
+    model = before(model)
     about = export.describe(model, tokenizer, merge=merge)
     torch.save({"state_dict": model.state_dict(prefix="model."), export.KEY: about}, "last.ckpt")
     return logits(model)
@@ -90,13 +91,39 @@ def test_the_printed_line_loads_an_adapter_with_added_tokens():
 
 
 @pytest.mark.parametrize("merge", [False, True])
-def test_prompt_tuning_is_refused_at_the_save(merge):
-    with pytest.raises(ValueError, match="describe: PROMPT_TUNING cannot be exported"):
+def test_prompt_tuning_is_saved_with_a_warning_and_refused_at_the_export(merge):
+    with pytest.warns(UserWarning, match="describe: PROMPT_TUNING cannot be exported"):
         save(peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=3), merge=merge)
+    with pytest.raises(ValueError, match="PROMPT_TUNING cannot be exported"):
+        export.export_checkpoint("last.ckpt", "out")
+
+
+@pytest.mark.parametrize("in_describe", [False, True])
+def test_an_adapter_that_is_merged_during_the_save_counts_once(in_describe):
+    trained = save(lora("plain"), merge=in_describe, before=lambda model: model.merge_adapter() or model)
+    torch.testing.assert_close(exported(merge=not in_describe), trained, atol=1e-5, rtol=0)
+
+
+def test_an_adapter_that_was_merged_and_unloaded_gives_a_whole_model():
+    trained = save(lora("plain"), before=lambda model: model.merge_and_unload())
+    torch.testing.assert_close(exported(), trained, atol=1e-5, rtol=0)
+
+
+@pytest.mark.parametrize("in_describe", [False, True])
+@pytest.mark.parametrize("options", [{}, {"bnb_4bit_quant_type": "nf4", "bnb_4bit_use_double_quant": True}])
+def test_an_own_qlora_is_merged_into_the_rounded_weights(options, in_describe):
+    pytest.importorskip("bitsandbytes")
+    pytest.importorskip("transformers", "4.53")
+    sizes = {"hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
+    transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=WORDS, **sizes)).save_pretrained("base")
+    four_bits = transformers.BitsAndBytesConfig(load_in_4bit=True, **options)
+    trained = save(lora("plain"), merge=in_describe, quantization_config=four_bits, device_map="cpu")
+    # On a CPU, bitsandbytes may compute in bfloat16. The unrounded weights are 0.06 away or more.
+    assert (exported(merge=not in_describe) - trained).norm() < 0.01 * trained.norm()
 
 
 def test_a_stored_description_of_prompt_tuning_is_refused_at_the_export():
-    with mock.patch("lightning_dopt.export.causal_lm.obstacle", return_value=""):
+    with mock.patch.multiple("lightning_dopt.export.causal_lm", obstacle=lambda _: "", _adapted=lambda _: {"": None}):
         save(peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=3))
     with pytest.raises(ValueError, match="PROMPT_TUNING"):
         export.export_checkpoint("last.ckpt", "out")
@@ -107,8 +134,8 @@ def test_only_the_active_adapter_counts():
     model.add_adapter("reference", lora("plain"))
     assert export.describe(model)["kind"] == "peft"
     model.set_adapter("reference")
-    with pytest.raises(ValueError, match=r"active adapters \['reference'\]"):
-        export.describe(model)
+    with pytest.warns(UserWarning, match=r"active adapters \['reference'\]"):
+        assert export.describe(model)["kind"] == "refused"
 
 
 @pytest.mark.parametrize("parent", ["PreTrainedModel", "LlamaForCausalLM"])

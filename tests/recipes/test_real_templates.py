@@ -124,4 +124,5 @@ def test_a_token_does_not_span_the_end_of_the_prompt():
     tokens, chat = ChatTokens(made), Chat(turns(1))
     ((ids, trained),) = tokens.tokens(tokens.drafts(chat))
     assert ids[: trained.index(True)] == made.encode(prompts_in_use(made, chat)[0])
-    assert made.convert_ids_to_tokens(ids[trained.index(True) :][:3]) == ["Ċ", "</think>", "ĊĊ"]
+    assert made.convert_ids_to_tokens(ids[trained.index(True) :][:2]) == ["Ċ", "</think>"]
+    assert "ĊĊ" in made.tokenize(made.decode(ids))

@@ -128,7 +128,8 @@ def recomputes(module: nn.Module) -> bool:
 @contextmanager
 def loading_whole(name: str, dtype: str, quantize: bool) -> Iterator[None]:
     """Refuse a model with weights that exceed this machine's memory: before the block, or else when it fails."""
-    needed = _weight_bytes(name, dtype, quantize)
+    model = on_meta(name, dtype)
+    needed = 0 if model is None else Needs(model, quantize).weights(model.parameters())
     free = _free_with_swap(torch.device("cpu"))
     if needed > free:
         line = f"--model.name={name}: its weights need {as_bytes(needed)}, and {as_bytes(free)} of memory are free; {ADVICE}"
@@ -143,7 +144,8 @@ def loading_whole(name: str, dtype: str, quantize: bool) -> Iterator[None]:
         raise
 
 
-def _weight_bytes(name: str, dtype: str, quantize: bool) -> float:
+def on_meta(name: str, dtype: str) -> Any:
+    """Return a model without its weights, or ``None`` if it cannot be made."""
     import transformers
 
     try:
@@ -151,10 +153,9 @@ def _weight_bytes(name: str, dtype: str, quantize: bool) -> float:
         auto: Any = transformers.AutoModelForCausalLM
         with torch.device("meta"), torch.random.fork_rng(devices=[]):
             model = auto.from_config(config, trust_remote_code=False)
-        model.to(getattr(torch, dtype)).requires_grad_(False)
+        return model.to(getattr(torch, dtype)).requires_grad_(False)
     except Exception:  # loading the model will say what is wrong with it
-        return 0
-    return Needs(model, quantize).weights(model.parameters())
+        return None
 
 
 class MemoryAdvice(Callback):

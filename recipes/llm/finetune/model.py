@@ -25,7 +25,7 @@ from ..._common.errors import InputError
 from ..._common.length import WholeRun
 from ..._common.loss_log import log_loss
 from ..._common.resuming import another_run
-from . import memory, packing, pretrained, runs, speeds
+from . import experts, memory, packing, pretrained, runs, speeds
 from .data import TextData
 from .dataset import Batch
 from .loss import LeanLoss, places_of
@@ -63,13 +63,15 @@ class CausalLM(WholeRun):
         samples: The number of samples that are generated after training.
         sample_tokens: The largest number of tokens in each.
         attention: The ``attn_implementation`` of ``transformers``, such as ``sdpa`` or ``eager``; ``None`` lets it choose.
-        ignore_weights: Patterns of weights, such as ``v_head.*``, that the files may lack or the model may leave out.
+        ignore_weights: Patterns of weights, such as ``v_head.*``, that the files may lack, or the model may leave out or
+            leave unquantized.
         default_epochs: The epochs of a run whose Trainer has neither ``max_epochs`` nor ``max_steps``.
         default_steps: Its optimizer steps.
         quantize: 4 keeps the frozen matrices of the blocks in four bits (QLoRA), by ``bitsandbytes``; it needs LoRA.
         lora_alpha: Adapters are scaled by ``lora_alpha / lora``; ``None`` means twice the rank.
         lora_dropout: Dropout on the input of the adapters.
         lora_targets: The names of the linear layers that get adapters, such as ``[q_proj, v_proj]``; ``None`` means all.
+            ``[all-linear, experts]`` adds the experts of a mixture.
         bf16: Compute in bfloat16 mixed precision; ``None`` does so on GPUs that support it.
         split: Under ``PipelineStrategy``, download and load only the layers of this rank. No samples are generated.
         memory_gb: With ``split``, the most memory of this rank's device that the cut may plan with; ``None`` means all that is
@@ -129,7 +131,11 @@ class CausalLM(WholeRun):
                 raise InputError("--model.memory_gb: decides how a model is split; use -c llm/finetune_split")
         if split:
             self.stage_loader = StageLoader(self, ignore_weights or (), memory_gb)
+        if quantize:
+            experts.refuse_quantization(self.name, ignore_weights or ())
         self.model = self._load(attention, ignore_weights or ())
+        if lora and not lora_targets:
+            experts.name_unadapted(self.model)
         self.history.mark = division.of_export(self.name)
         self.max_context = self.tokenization.max_context
         self._files = pretrained.processor_files(self.name, self.model.config) + causal_lm.tokenizer_files(self.name)
