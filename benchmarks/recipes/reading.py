@@ -4,7 +4,7 @@ Both sides start without a cache, and their workers count. ``datasets`` reads th
 which costs it the fewest seconds. Each side must arrive at the same number of examples.
 
 * Labeled rows lie in a file each for training, validation and testing. Training loses the rows whose text is held out.
-* Chats get a mask for their answer, and a few are held out.
+* Chats get a mask for their answer.
 * The unused columns are an embedding of each text.
 * The files have one row each, with a field ``split``. Ten times as many should take ten times as long.
 """
@@ -29,9 +29,6 @@ from typing import Any
 from lightning_dopt.recipes.llm.classify import LabeledTexts
 
 from benchmarks.recipes.tokenizing import CONTEXT, EXAMPLE, MODEL, CausalLM, TextData, datasets, in_fork
-
-HELD_OUT = 10
-"""The chats that are held out."""
 
 
 def sentence(draws: random.Random, words: list[str]) -> str:
@@ -131,13 +128,13 @@ def their_chats(folder: Path, model: Any) -> list[int]:
         return {"input_ids": whole, "mask": masks}
 
     rows = loaded(folder, "*.jsonl").map(encode, batched=True, remove_columns="messages")
-    return [len(split) for split in rows.train_test_split(HELD_OUT, seed=0).values()]
+    return [len(rows), 0]
 
 
 LABELED = partial(ours, LabeledTexts, val_fraction=0.0)
 CASES = [
     ("labeled rows, with the check for copies", 100_000, write_labeled, LABELED, their_labeled),
-    ("chats", 30_000, write_chats, partial(ours, TextData, max_val=HELD_OUT), their_chats),
+    ("chats", 30_000, write_chats, partial(ours, TextData, val_fraction=0.0), their_chats),
     ("rows with 5,000 unused columns", 500, write_wide, LABELED, their_wide),
     ("files with a field `split`", 600, write_files, LABELED, their_files),
     ("files with a field `split`", 6000, write_files, LABELED, their_files),

@@ -110,7 +110,8 @@ class DividedData(LightningDataModule):
     """A data module that holds rows out by itself. Its module has a :class:`History`.
 
     A row is held out if its own hash lies within the lowest ``val_fraction`` of all possible hashes, so no machine trains on
-    a row that another one scores. Only a run without other data makes exceptions, for a class or a split that would be empty.
+    a row that another one scores. Only a run without other data makes exceptions: for a class or a split that would be empty,
+    and for a prompt with several answers.
 
     A run of 0.9.0 or earlier has held out a number of rows, and has trained on all others. Its model is scored on the rows
     that both rules hold out.

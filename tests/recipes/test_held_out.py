@@ -39,7 +39,7 @@ def data_of(kind: str, path: str, numbers, **options) -> DividedData:
     rows = {
         "chats": [{"prompt": f"q{k}", "completion": "a"} for k in labels],
         "answers": [{"prompt": f"q{k % 50}", "completion": f"a{k}"} for k in labels],
-        "texts": [{"text": f"text {k}", "label": label} for k, label in labels.items()],
+        "texts": [{"text": f"{k // 50} {k % 50}", "label": label} for k, label in labels.items()],
     }
     write(f"{path}/a.jsonl", rows[kind])
     return (LabeledTexts if kind == "texts" else TextData)(path, **options)
@@ -148,7 +148,9 @@ def test_a_run_that_began_by_count_never_scores_what_it_has_trained_on(kind: str
         for entry in (BY_COUNT, "counted_max_val", "samples"):
             saved["LabeledTexts" if kind == "texts" else "PictureFolder"].pop(entry, None)
         torch.save(saved, "run/last.ckpt")
-    new_train, new_val = divided(data_of(kind, "set", numbers, val_fraction=0.2), not is_hosted)
+    new = data_of(kind, "set", numbers, val_fraction=0.2)
+    trainer("auto", 1, max_steps=1).fit(tiny() if kind == "images" else TextClassifier("bert"), new)
+    new_train, new_val = rows_of(new)
     assert not new_val.isdisjoint(before)
     for steps, max_val in ((2, 5), (3, 5 if is_hosted else 500)):
         train, val, mark = run(steps, **({"max_val": max_val} if kind == "texts" else {}))

@@ -96,6 +96,7 @@ class LabeledColumns(Columns):
         names: A text and a label, or two texts and a label; ``None`` recognizes the usual names.
     """
 
+    _no_inputs = LABELS
     reads_documents = False
 
     def __init__(self, names: Sequence[str | int] | None) -> None:
@@ -147,8 +148,7 @@ class LabeledColumns(Columns):
             self.used[name] += 1
         texts = [as_text(row[spelled[name]], repr(name)).strip() for name in chosen[:-1]]
         if self.names is None and len(row) > len(chosen) and all(texts):
-            unused = {name: row[own] for name, own in spelled.items() if name not in chosen and name not in LABELS}
-            self.note_unused({name: cell for name, cell in unused.items() if not is_empty(cell)}, texts, chosen)
+            self.note_unused(row, texts, chosen)
         return Labeled(tuple(texts), self._label(row[spelled[chosen[-1]]], chosen[-1]))
 
     def _label(self, value: Any, column: str) -> str:

@@ -462,8 +462,9 @@ class TextData(DividedData):
         chosen = self._lowest_hashes(examples, candidates, min(count, self.max_val))
         if not self._is_alone:
             return below | chosen, below & chosen
-        held_out = chosen if (below | chosen).all() else below | chosen
-        held_out = self._without_needed(examples, held_out)
+        # No other machine scores the rest, so a prompt that is trained on keeps all of its answers.
+        below &= ~torch.isin(examples.prompts, examples.prompts[~below]) | self.private
+        held_out = self._without_needed(examples, chosen if (below | chosen).all() else below | chosen)
         return held_out, chosen & held_out
 
     def _by_count(self, examples: Examples, candidates: Tensor) -> tuple[Tensor, Tensor]:

@@ -17,7 +17,11 @@ _CALLS = ("tool_calls", "function_call")
 def without_filling(row: Any) -> Any:
     """Clean the tools and the calls of a row in place, and return it."""
     cells = row if isinstance(row, dict) else {"messages": row}
-    lists = {name: cell for name, cell in cells.items() if isinstance(cell, list)}
+    lists = {
+        name: cell for name, cell in cells.items() if isinstance(cell, list) and cell and isinstance(cell[0], dict)
+    }
+    if not lists:
+        return row
     required: dict[str, Any] = {}
     for name in [name for name in lists if normalized(name) in _TOOLS]:
         cells[name] = _without_nulls(lists.pop(name), ["default"])
@@ -32,7 +36,7 @@ def without_filling(row: Any) -> Any:
 
     for messages in lists.values():
         for message in messages:
-            if isinstance(message, dict):
+            if isinstance(message, dict) and message.keys() != {"role", "content"}:
                 message.update({key: cleaned(message[key]) for key in message if key.lower() in _CALLS})
     return row
 

@@ -100,6 +100,7 @@ class Columns:
 
     labels: Sequence[str] = ()
     """The names that a column of labels may have."""
+    _no_inputs: Sequence[str] = _ANSWERS
     reads_documents = True
     """Whether a text file may be one document, and not only a table."""
 
@@ -126,12 +127,18 @@ class Columns:
     def note_unused(self, cells: Mapping[str, Any], inputs: Sequence[str], used: list[str]) -> None:
         """Count the unused cells of a row that have a longer text than its inputs, and do not repeat them."""
         length = sum(map(len, inputs))
-        for name, value in cells.items():
+        # Rows may have thousands of numbers, so a column counts from its first long cell on.
+        long = [
+            name for name, cell in cells.items() if type(cell) is list or (type(cell) is str and len(cell) > length)
+        ]
+        for name in dict.fromkeys([*long, *filter(cells.__contains__, (*_PASSAGES, *self._unused))]):
+            key, text = normalized(name), _joined(cells[name])
+            if key in used or key in self._no_inputs or "rejected" in key or is_empty(text):
+                continue
             column = self._unused.get(name) or self._unused.setdefault(name, _Unused(used))
             column.rows += 1
-            text = _joined(value)
-            is_text = isinstance(text, str) and (name in _PASSAGES or (len(text) > length and column.is_free(text)))
-            column.texts += is_text and not any(own in text or text in own for own in inputs[:1])
+            is_text = isinstance(text, str) and (key in _PASSAGES or (len(text) > length and column.is_free(text)))
+            column.texts += is_text and inputs[0] not in text and text not in inputs[0]
 
     def all_doubts(self) -> dict[str, int]:
         """Return the :attr:`doubts`, with the unused columns that mostly may be inputs. A few remarks are none."""
@@ -228,10 +235,7 @@ class Columns:
             self.doubts[preferences.UNUSED_PAIRS] += 1
         is_rejected = is_answered and self._is_rejected(cells, chosen, row)
         if self.names is None and cells.left and cells.prompt:
-            unused = {
-                name: cell for name, cell in cells.left.items() if name not in _ANSWERS and "rejected" not in name
-            }
-            self.note_unused(unused, cells.prompt, self._with_contexts(chosen, row))
+            self.note_unused(cells.left, cells.prompt, self._with_contexts(chosen, row))
         self.used.update(cells.taken)
         return None if is_rejected else record
 

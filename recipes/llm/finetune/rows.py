@@ -80,7 +80,7 @@ def _records(file: Path, columns: Columns, encoding: str | None, admits: Admits)
         row = shared | own if shared and isinstance(own, dict) and own else own
         try:
             is_admitted = admits(row if isinstance(row, dict) else shared)
-            record = columns.record(without_filling(row)) if is_admitted else None
+            record = columns.record(row if kind == "table" else without_filling(row)) if is_admitted else None
         except ColumnsError as error:
             raise ColumnsError(f"{file}, {place}: {error}") from error
         except ValueError as error:
