@@ -117,10 +117,10 @@ def test_classes_that_cannot_be_meant_are_refused() -> None:
     assert agree({"10", "9", "-1", "-2"}, {"9"}, None) == ["-2", "-1", "9", "10"]
     assert agree({"b"}, set(), ["b", "a"]) == ["b", "a"]
     cases = {
-        "the class 'A': training spells it 'a'": ({"a", "b"}, {"A"}, None),
+        "spelled 'A' and 'a'": ({"a", "b"}, {"A"}, None),
         "spelled 'a' and 'a.'": ({"a", "a.", "b"}, set(), None),
         "spelled 'a' and '\uff41'": ({"a", "\uff41", "b"}, set(), None),
-        "only validation has the class 'c'": ({"a", "b"}, {"c"}, None),
+        "validation has the classes 'c', and none": ({"a", "b"}, {"c"}, None),
         "only one class": ({"a"}, set(), None),
         "does not list 'c'": ({"a", "c"}, set(), ["a", "b"]),
     }
@@ -143,8 +143,7 @@ def test_the_preview_counts_classes_and_keeps_a_rare_one_for_training() -> None:
     table = [*save_rows("a.jsonl", ["cat", "dog"]), {"text": "moo " * 20, "label": "cow"}, {"text": "1", "label": ""}]
     Path("a.jsonl").write_text("\n".join(map(json.dumps, table)))
     model = TextClassifier.without_weights(save_bert())
-    with pytest.raises(ValueError, match=r"'cow' have only one example.*--data\.ignore_labels.*--data\.classes"):
-        LabeledTexts("a.jsonl").preview(model)
+    assert "1 with one example: 'cow'" in LabeledTexts("a.jsonl").preview(model)
     assert "\ncow " not in LabeledTexts("a.jsonl", ignore_labels=["cow"]).preview(model)
     report = LabeledTexts("a.jsonl", val_fraction=0.9, classes=["cat", "cow", "dog"]).preview(model)
     assert re.search(r"\ncow +1 +0\n", report)

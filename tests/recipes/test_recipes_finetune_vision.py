@@ -100,14 +100,16 @@ def test_a_folder_as_people_have_it(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert not any(name in said for name in ("Thumbs", "MACOSX", "._A"))
 
 
-def test_splits_come_from_folders_or_from_each_class(tmp_path: Path) -> None:
+def test_splits_come_from_folders_or_from_the_hashes(tmp_path: Path) -> None:
     noise(tmp_path, {"Train/a": 20, "Train/b": 10, "Train/c": 1, "test/a": 2}, mode="L")
 
     def counts(data: PictureFolder) -> dict[str, str]:
         return {split: "".join(p.label for p in pictures) for split, pictures in data.splits.items()}
 
     data = data_of(tmp_path)
-    assert counts(data) == {"train": "a" * 18 + "b" * 9 + "c", "val": "aab", "test": "aa"}
+    found = counts(data)
+    assert sorted(found["train"] + found["val"]) == [*"a" * 20, *"b" * 10, "c"]
+    assert (found["train"][-1], 0 < len(found["val"]) < 9, found["test"]) == ("c", True, "aa")
     assert not set(data.splits["train"]) & set(data.splits["val"])
     assert data.splits["val"] != data_of(tmp_path, seed=1).splits["val"]
     assert data.channels == 1

@@ -30,17 +30,19 @@ def train(release, folder, resume):
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("release", ["0.8.0", "0.9.0"])
-def test_a_run_of_the_present_rules_continues_at_its_place_without_a_mark(release, tmp_path):
+def test_a_run_that_held_out_by_count_continues_without_a_mark_and_scores_no_trained_row(release, tmp_path):
     ranks = train(release, tmp_path, resume=True)
     zipfile.ZipFile(readers.FILES[release]).extractall(tmp_path)  # a fit replaces its checkpoint
     for results, stored in zip(ranks, json.loads((tmp_path / "results.json").read_text()), strict=True):
         for name, result in results.items():
-            assert all(result[key] == stored[name][key] for key in ("classes", "trained", "held out")), name
-            assert (result["start"]["mark"], result["lines"]) == (None, 0), name
+            is_same = result["trained"] == stored[name]["trained"]
+            assert result["classes"] == stored[name]["classes"], name
+            assert set(result["held out"]) <= set(stored[name]["held out"]), name
+            assert (result["start"]["mark"], result["lines"]) == (None, int(not is_same and results is ranks[0])), name
             saved = torch.load(tmp_path / name / "run/saved.ckpt")
             assert result["start"]["weights"] == pytest.approx(resumed.checksum(saved["state_dict"]), rel=1e-9), name
             progress = saved["loops"]["fit_loop"]["epoch_loop.batch_progress"]
-            place = saved["epoch"], progress["current"]["processed"]
+            place = saved["epoch"], progress["current"]["processed"] if is_same else 0
             if progress["is_last_batch"]:
                 place = saved["epoch"] + 1, 0
             start = result["start"]
@@ -56,7 +58,8 @@ def test_a_run_of_other_rules_keeps_its_classes_and_divides_as_a_new_one(tmp_pat
         assert old.pop(name)["refusal"].rpartition(": ")[2] == new[name]["refusal"].rpartition(": ")[2]
     assert "the classes ['fold0', 'fold1'], not ['cat', 'dog']" in old.pop("nested")["refusal"]
     for name, result in old.items():
-        assert (result["trained"], result["held out"]) == (new[name]["trained"], new[name]["held out"]), name
+        assert result["trained"] == new[name]["trained"], name
+        assert set(result["held out"]) <= set(new[name]["held out"]), name
         assert result["classes"] == stored[name]["classes"], name
         start, saved = result["start"], torch.load(tmp_path / "stored" / name / "run/saved.ckpt")
         assert start["weights"] == pytest.approx(resumed.checksum(saved["state_dict"]), rel=1e-9), name

@@ -67,7 +67,8 @@ class TextData(DividedData):
         path: A file (JSONL, JSON, CSV, TSV, parquet, Arrow or text), a folder, a pattern, a list of these, or a data set
             of the Hugging Face hub. ``None`` takes the example chats.
         val_path: Files for validation; ``None`` takes a folder's ``val`` split, or else holds some examples out.
-        val_fraction: About this share of the examples is held out, each by its own hash; 0 trains without validation.
+        val_fraction: About this share of the examples is held out, each by its own hash, and in a private run by count;
+            0 trains without validation.
         max_val: The largest number of these that is scored. The others are not trained on either.
         columns: One column with texts or chats, or those that are joined into the prompt and then that of the answer.
             ``None`` recognizes the usual names. For a table without a header, their positions from 0.
@@ -374,7 +375,8 @@ class TextData(DividedData):
             splits = self._split(examples, torch.arange(len(examples))), self._split(val, torch.arange(len(val)))
             self._note_overlap(examples, val)
         else:
-            splits = self._hold_out(examples, self._by_threshold, self._overlap)
+            # The size of a private training set is public, so it must not depend on the hash of an example.
+            splits = self._hold_out(examples, self._by_count if self.private else self._by_threshold, self._overlap)
         for note in self._overlap:
             warn(note)
         self._note_columns(examples, present)
@@ -436,7 +438,7 @@ class TextData(DividedData):
             self._account.note("held out but not scored", [f"{unscored:,} example(s) ({advice})"])
         copies = Copies(examples)
         if self.private:
-            private_data.refuse_overlap(examples, copies, held_out, scored)
+            private_data.refuse_overlap(examples, copies, held_out)
         if copies.count and scored.any():
             note = f"{copies.count:,} document(s) are duplicates"
             # A share of all blocks would cover nearly all of a text that is repeated often.
@@ -463,7 +465,7 @@ class TextData(DividedData):
         if not self._is_alone:
             return below | chosen, below & chosen
         # No other machine scores the rest, so a prompt that is trained on keeps all of its answers.
-        below &= ~torch.isin(examples.prompts, examples.prompts[~below]) | self.private
+        below &= ~torch.isin(examples.prompts, examples.prompts[~below])
         held_out = self._without_needed(examples, chosen if (below | chosen).all() else below | chosen)
         return held_out, chosen & held_out
 
@@ -482,7 +484,7 @@ class TextData(DividedData):
         return held_out
 
     def _unseen_by_count(self, val: Split) -> Split:
-        if self._own_val:
+        if self._own_val or self.private:
             return val
         _, counted = self._hold_out(val.examples, self._by_count, [])
         return self._split(val.examples, val.indices[torch.isin(val.indices, counted.indices)])
@@ -493,10 +495,7 @@ class TextData(DividedData):
             self.test = self._unseen_by_count(self.test)
             self._test_shares = Shares(self.trainer, self.test.fingerprint, len(self.test))
             return
-        name = self.val.fingerprint
         self.val = self._unseen_by_count(self.val)
-        if self.private:
-            self.val.fingerprint = name
         self._declare()
         self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
 
@@ -713,8 +712,9 @@ class TextData(DividedData):
 
     def _fingerprint_by_count(self) -> str:
         """Return the name that 0.9.0 has for the training set of these files."""
-        train = self.train if self._own_val else self._hold_out(self.train.examples, self._by_count, [])[0]
-        return f"{len(train)} {self.train.fingerprint.partition(' ')[2]}" if self.private else train.fingerprint
+        if self._own_val or self.private:
+            return self.train.fingerprint
+        return self._hold_out(self.train.examples, self._by_count, [])[0].fingerprint
 
 
 def _sizes_and_times(chosen: list[Path]) -> dict[Path, tuple[int, int]]:

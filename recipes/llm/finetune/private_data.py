@@ -40,11 +40,11 @@ def refuse_copies(files: Iterable[Path], read: Reader, read_without_copies: Read
                 raise InputError(f"{row[0]}: another split has this text or prompt, and {_CANNOT}; {advice}")
 
 
-def refuse_overlap(examples: Examples, copies: Copies, held_out: Tensor, scored: Tensor) -> None:
+def refuse_overlap(examples: Examples, copies: Copies, held_out: Tensor) -> None:
     """Refuse examples for validation with a prompt or a text that is also trained on, unless all have one prompt."""
     prompts = examples.prompts
-    shares_prompts = len(prompts.unique()) > 1 and torch.isin(prompts[scored], prompts[~held_out]).any()
-    if shares_prompts or copies.of(scored).counts[~held_out].any():
+    shares_prompts = len(prompts.unique()) > 1 and torch.isin(prompts[held_out], prompts[~held_out]).any()
+    if shares_prompts or copies.of(held_out).counts[~held_out].any():
         advice = "pass other examples as --data.val_path, or set --data.val_fraction 0"
         raise InputError(f"validation would have prompts or texts that are also trained on, and {_CANNOT}; {advice}")
 
