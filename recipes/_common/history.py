@@ -85,6 +85,9 @@ class History:
         if isinstance(trainer.strategy, RankFiles):
             trainer.strategy.restart_epoch()
         else:
+            epochs = trainer.fit_loop.epoch_progress.current
+            if epochs.processed == epochs.ready:  # Lightning would begin a longer epoch at the old one's last batch
+                trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = False
             restart_epoch(trainer)
         for callback in trainer.callbacks:
             if isinstance(callback, ModelCheckpoint):

@@ -64,20 +64,19 @@ def test_a_run_of_other_rules_keeps_its_classes_and_divides_as_a_new_one(tmp_pat
         start, saved = result["start"], torch.load(tmp_path / "stored" / name / "run/saved.ckpt")
         assert start["weights"] == pytest.approx(resumed.checksum(saved["state_dict"]), rel=1e-9), name
         assert [start["step"]] == [start["steps of the schedule"]] == start["steps of Adam"] == [saved["global_step"]]
-        expected = (None, 0, saved["global_step"]) if name == "plain" else ([], 1, 0)
-        assert (start["mark"], result["lines"], start["batch"]) == expected, name
+        assert (start["mark"], result["lines"], start["batch"]) == ([], 1, 0), name
 
-    # The mark survives the next checkpoint and its export. A run that was not resumed is judged by its data.
+    # The mark survives the next checkpoint and its export.
     for name in ("plain", "table"):
         monkeypatch.chdir(tmp_path / "old" / name)
         export_checkpoint("run/saved.ckpt", "resumed")
         export_checkpoint(tmp_path / "stored" / name / "run/saved.ckpt", "stored")
         card = (tmp_path / "old" / name / "resumed/README.md").read_text().lower()
-        assert (division.NOTE in card) == (name == "table")
+        assert division.NOTE in card
         for model in ("resumed", "stored"):
             data = "--data.path set --data.val_fraction 0.2 --data.cache ../cache --trainer.accelerator cpu"
             tested = scores(f"-c vision/finetune --ckpt_path {model} {data} --trainer.devices 1")
-            assert ("may_have_seen_held_out" in tested) == (name == "table"), (name, model)
+            assert "may_have_seen_held_out" in tested, (name, model)
 
 
 def test_a_run_with_other_classes_than_a_new_one_continues_in_both_ways(tmp_path, monkeypatch, capsys):
