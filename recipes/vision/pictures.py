@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 from collections import Counter
@@ -20,6 +21,7 @@ from torch.utils.data import DataLoader
 
 from lightning_dopt.data import PartitionSampler
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.export import division
 from lightning_dopt.files.terminal import printable
 from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.tools import check_float, check_int
@@ -55,6 +57,8 @@ from .sheet import contact_sheet
 _DRAWN = 40
 """Classes on a contact sheet."""
 _SEED = "--data.seed"
+_LAST_BY_COUNT = 9
+"""The format of the exports of 0.9.0."""
 
 
 class PictureFolder(DividedData):
@@ -182,6 +186,8 @@ class PictureFolder(DividedData):
         self._look_at_run(stage)
         self._stored = stored_classes(self, stage) if stage == "fit" else self._classes_of_model()
         folder = self._find(stage)
+        if stage != "fit" and self._config_of_model().get(division.FORMAT_OF_TIMM, math.inf) <= _LAST_BY_COUNT:
+            self._began_by_count = True
         if self._began_by_count:
             self._score_by_count()
         if self.trainer is None or self.trainer.local_rank == 0:  # a warning would be shown on the first node only
@@ -195,11 +201,13 @@ class PictureFolder(DividedData):
             rank_zero_info(printable(line))
         build_network(self.trainer, self, stage)
 
+    def _config_of_model(self) -> dict[str, Any]:
+        name = str(getattr(self.trainer and self.trainer.lightning_module, "name", ""))
+        return network.source_config(name) if name.startswith("local-dir:") else {}
+
     def _classes_of_model(self) -> list[str]:
         module = self.trainer and self.trainer.lightning_module
-        name = str(getattr(module, "name", ""))
-        config = network.source_config(name) if name.startswith("local-dir:") else {}
-        return list(getattr(module, "label_names", None) or config.get("label_names") or ())
+        return list(getattr(module, "label_names", None) or self._config_of_model().get("label_names") or ())
 
     def _find(self, stage: str) -> Folder:
         folder, fingerprints = on_every_rank(self.trainer, lambda: self._read(stage))

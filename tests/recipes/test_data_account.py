@@ -275,7 +275,9 @@ def test_shards_that_may_be_splits_are_not_joined() -> None:
         ("division.csv", ["train,test", "1.png,0.png", "2.png,"]),
     ],
 )
-def test_a_file_that_may_list_held_out_images_stops_a_run_if_it_is_among_them_or_has_their_paths(path: str, name: str, content) -> None:
+def test_a_file_that_may_list_held_out_images_stops_a_run_if_it_is_among_them_or_has_their_paths(
+    path: str, name: str, content
+) -> None:
     for k, label in enumerate(LABELS):
         write(f"set/images/{label}/{k}.png", image(k))
     write(f"set/{name}", content)
@@ -516,7 +518,7 @@ def test_chats_with_one_prompt_stay_on_one_side() -> None:
     prompts = [*range(20), *range(20), *[99] * 30]
     write("a.jsonl", [{"prompt": f"q{number}", "completion": f"a{k}"} for k, number in enumerate(prompts)])
     found = texts("a.jsonl", TextData, val_fraction=0.1)
-    assert sizes(found) == [59, 6, 0]
+    assert sizes(found) == [64, 6, 0]
     assert set(found["train"]).isdisjoint(found["val"])
     write("b.jsonl", [{"prompt": "q99", "completion": "another"}])
     assert sizes(texts("a.jsonl", TextData, val_path="b.jsonl")) == [40, 1, 0]

@@ -9,11 +9,13 @@ import pytest
 import torch
 
 from lightning_dopt import SiteStrategy
+from lightning_dopt.export import export_checkpoint
 from recipes._common.history import BY_COUNT, DividedData
 from recipes.last_checkpoint import LastCheckpoint
 from recipes.llm.classify import LabeledTexts, TextClassifier
 from recipes.llm.finetune import TextData
 from recipes.vision import holdout
+from recipes.vision.finetune import Finetune
 from recipes.vision.pictures import PictureFolder
 from tests.support.classified_text import save_bert
 from tests.support.image_folders import tiny
@@ -156,6 +158,19 @@ def test_a_run_that_began_by_count_never_scores_what_it_has_trained_on(kind: str
         train, val, mark = run(steps, **({"max_val": max_val} if kind == "texts" else {}))
         assert (train, mark, bool(val)) == (new_train, None, True)
         assert val.isdisjoint(before)
+
+
+@pytest.mark.slow
+def test_an_export_of_a_release_that_counted_is_tested_on_what_it_has_held_out() -> None:
+    data = data_of("images", "set", range(120, 200), val_fraction=0.2)
+    fit(data, 1)
+    with mock.patch("lightning_dopt.export.formats.FORMAT", 9):
+        export_checkpoint("run/last.ckpt", "model")
+    images, draws, scored = data._drawn
+    unseen = scored & holdout.by_count(images, draws, 0.2)
+    tested = PictureFolder("set", val_fraction=0.2)
+    trainer("auto", 1).test(Finetune("local-dir:model"), tested)
+    assert len(tested.splits["test"]) == unseen.sum() < scored.sum()
 
 
 @pytest.mark.slow
