@@ -98,7 +98,7 @@ DOUBTS: dict[str, tuple[str, Callable[[], object], list[tuple[int, str]]]] = {
     "two sets of texts": (TEXTS, lambda: shards("a/train-0-of-1", "b/train-0-of-1"), [(4, "cat dog")]),
     "a damaged card": (TEXTS, lambda: (table(), write(f"{ROOT}/README.md", "---\na: [\n---\n")), [(12, "cat dog")]),
     "corrected labels": (TEXTS, lambda: table(**{"vet's label": ["cat", "cat", "fox"]}), [(12, "cat fox")]),
-    "-1": (TEXTS, lambda: table(label=[0, 1, -1]), [(8, "0 1"), (12, "-1 0 1")]),
+    "-1": (TEXTS, lambda: table(label=[0, 1, 2, -1]), [(9, "0 1 2"), (12, "-1 0 1 2")]),
     "scores": (TEXTS, lambda: table(label=["1.10", "3.8"]), [(12, "1.10 3.8")]),
     "lists": (TEXTS, lambda: table(label=["no", "on", "no,on"]), [(12, "no no,on on")]),
     "a title or a split": (
