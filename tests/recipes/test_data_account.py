@@ -518,7 +518,7 @@ def test_chats_with_one_prompt_stay_on_one_side() -> None:
     prompts = [*range(20), *range(20), *[99] * 30]
     write("a.jsonl", [{"prompt": f"q{number}", "completion": f"a{k}"} for k, number in enumerate(prompts)])
     found = texts("a.jsonl", TextData, val_fraction=0.1)
-    assert sizes(found) == [59, 6, 0]
+    assert sizes(found) == [64, 6, 0]
     assert set(found["train"]).isdisjoint(found["val"])
     write("b.jsonl", [{"prompt": "q99", "completion": "another"}])
     assert sizes(texts("a.jsonl", TextData, val_path="b.jsonl")) == [40, 1, 0]
