@@ -98,7 +98,7 @@ DOUBTS: dict[str, tuple[str, Callable[[], object], list[tuple[int, str]]]] = {
     "two sets of texts": (TEXTS, lambda: shards("a/train-0-of-1", "b/train-0-of-1"), [(4, "cat dog")]),
     "a damaged card": (TEXTS, lambda: (table(), write(f"{ROOT}/README.md", "---\na: [\n---\n")), [(12, "cat dog")]),
     "corrected labels": (TEXTS, lambda: table(**{"vet's label": ["cat", "cat", "fox"]}), [(12, "cat fox")]),
-    "-1": (TEXTS, lambda: table(label=[0, 1, -1]), [(8, "0 1"), (12, "-1 0 1")]),
+    "-1": (TEXTS, lambda: table(label=[0, 1, 2, -1]), [(9, "0 1 2"), (12, "-1 0 1 2")]),
     "scores": (TEXTS, lambda: table(label=["1.10", "3.8"]), [(12, "1.10 3.8")]),
     "lists": (TEXTS, lambda: table(label=["no", "on", "no,on"]), [(12, "no no,on on")]),
     "a title or a split": (
@@ -207,21 +207,24 @@ def test_other_machines_may_have_the_missing_shards(kind: type, monkeypatch: pyt
 
 
 @pytest.mark.parametrize(
-    ("name", "line"),
+    ("name", "line", "is_near"),
     [
-        ("top/test.txt", "data/images/cat/0.png"),
-        ("top/meta/val.txt", "cat/0"),
-        ("splits.csv", "top/data/images/cat/0.png,test"),
-        ("top/data/test/a.txt", "cat/0.png"),
+        ("top/test.txt", "data/images/cat/0.png", False),
+        ("top/meta/val.txt", "cat/0", False),
+        ("splits.csv", "top/data/images/cat/0.png,test", False),
+        ("top/data/test/a.txt", "cat/0.png", True),
     ],
 )
-def test_a_list_further_away_stops_a_run_if_it_names_these_images(name: str, line: str) -> None:
+def test_only_the_parent_and_its_folders_are_searched(name: str, line: str, is_near: bool) -> None:
     photos("{label}/{k}", "top/data/images")
     write(name, [line.replace("cat/0", "fox/77")])
     write("top/other/cat/0.png", image(50))
     write("top/val.txt", ["other/cat/0.png", "0"])
     assert sizes(images("top/data/images")) == [12, 0, 0]
     write(name, [line])
+    if not is_near:
+        assert sizes(images("top/data/images")) == [12, 0, 0]
+        return
     with pytest.raises(ValueError, match=f"{Path(name).name} may have splits"):
         images("top/data/images")
 
