@@ -130,7 +130,7 @@ def test_the_last_validation_is_of_the_model_after_the_last_round(llama: str, ch
 def test_equal_files_are_divided_and_a_bad_one_ends_all_ranks(llama: str, tmp_path: Path) -> None:
     def job(rank):
         path, watch = save_chats(tmp_path / f"{rank}.jsonl", range(18)), Watch()
-        made = finetune(llama, path, "slow_link", 2, {"lr": None}, callbacks=[watch]).trainer
+        made = finetune(llama, path, "slow_link", 2, {"lr": None}, {"val_fraction": 0.02}, callbacks=[watch]).trainer
         assert len(made.datamodule.val) == 2
         assert made.optimizers[0].defaults["lr"] == 1e-4
         with pytest.raises(ValueError, match=r"^rank 1 has --model.lr 0.2, not 0.1 as on rank 0"):
