@@ -215,9 +215,13 @@ class _Hasher(pickle.Pickler):
     """Writes a hash in place of each tensor, since a pickle has its address and all of the memory that it is a view of."""
 
     @override
-    def persistent_id(self, value: Any) -> list[int] | None:
+    def persistent_id(self, value: Any) -> list[int] | str | None:
         if isinstance(value, Tensor):
+            if value.is_sparse:
+                value = value.coalesce()
             return digests([value if value.layout == torch.strided else value.values()])
+        if isinstance(value, type):  # one that a function has defined cannot be pickled
+            return value.__name__
         return None
 
 

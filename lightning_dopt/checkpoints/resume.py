@@ -200,7 +200,12 @@ class ExactResume:
                 loader.load_state_dict(saved)
         prefetched = _beginnings(trainer)
         loops.begin_pass(trainer)
-        left_alone = _skip_batches(trainer, state) if mid_epoch and state["batches"] else {}
+        skips = mid_epoch and state["batches"] > 0
+        repeating = _known_to_repeat(trainer, state) if skips else []
+        # All ranks run one script, but random augmentations may hide the repetition from some. They would then end apart.
+        gather = getattr(trainer.strategy, "gather", lambda own: {0: own})
+        repeating = list(chain.from_iterable(gather(repeating).values()))
+        left_alone = _skip_batches(trainer, state, repeating) if skips else {}
         # A stream that advances its own position has given the next batch to Lightning already.
         has_advanced = any(beginning != prefetched[place] for place, beginning in left_alone.items())
         if loops.ahead(trainer) and not has_advanced:
@@ -244,19 +249,27 @@ def _beginnings(trainer: Trainer) -> dict[int, int | None]:
     return {place: loader.beginning for place, loader in loaders if type(loader) is ResumableLoader}
 
 
-def _skip_batches(trainer: Trainer, state: dict[str, Any]) -> dict[int, int | None]:
-    """Drop the used batches of the loaders that have begun the epoch again. Return how the other wrapped ones have begun."""
-    batches = state["batches"]
+def _known_to_repeat(trainer: Trainer, state: dict[str, Any]) -> list[int]:
+    """Look at the first batch of each wrapped loader, and return the indices of those that have begun the epoch again."""
     passes = loops.passes(trainer)
     for place in _beginnings(trainer):
         passes[place] = chain(list(islice(passes[place], 1)), passes[place])
+    loops.set_passes(trainer, passes)
     found = _beginnings(trainer)
-    # Checkpoints of 0.9.0 and before cannot tell, and count on a loader that begins again.
-    saved = found | state.get("beginnings", {})
-    left_alone = {place: now for place, now in found.items() if now != saved[place] or now == -1}
+    if "beginnings" not in state:  # checkpoints of 0.9.0 and before count on that
+        return list(found)
+    return [place for place, now in found.items() if now != -1 and now == state["beginnings"].get(place, now)]
+
+
+def _skip_batches(trainer: Trainer, state: dict[str, Any], repeating: list[int]) -> dict[int, int | None]:
+    """Drop the used batches of the ``repeating`` loaders. Return how the other wrapped ones have begun."""
+    batches = state["batches"]
+    passes = loops.passes(trainer)
+    found = _beginnings(trainer)
+    left_alone = {place: now for place, now in found.items() if place not in repeating}
     for place in left_alone:
         # A later checkpoint also counts its batches from the epoch's start.
-        _stateful(trainer)[place].beginning = saved[place]
+        _stateful(trainer)[place].beginning = state["beginnings"].get(place)
         rank_zero_info("A training loader has not begun its epoch again, so the resumed run skips none of its batches")
     # These and stateful loaders are at their position already, and must not advance.
     resting = {place: one for place, one in enumerate(passes) if place in left_alone or place not in found}

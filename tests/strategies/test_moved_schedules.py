@@ -50,7 +50,27 @@ class Counting:
         return 1 - self.calls / self.steps
 
 
+class WithHelper(lr_scheduler.LRScheduler):
+    def __init__(self, optimizer: Any, steps: int) -> None:
+        self.steps = steps
+        super().__init__(optimizer)
+
+    def factor(self) -> float:
+        return 1 - self.last_epoch / self.steps
+
+    def get_lr(self) -> list[float]:
+        return [rate * self.factor() for rate in self.base_lrs]
+
+
+def by_epochs(optimizer: Any, _: int) -> Any:
+    """Shows no length, but a number that is half of one."""
+    return lr_scheduler.LambdaLR(optimizer, lambda step: 1 - 2.0 * step / BATCHES / EPOCHS / 2.0)
+
+
 SCHEDULERS = {
+    "hidden fixed length": by_epochs,
+    "fixed class": lambda optimizer, _: WithHelper(optimizer, BATCHES * EPOCHS),
+    "warm-up": lambda optimizer, _: lr_scheduler.LambdaLR(optimizer, lambda step: min(1, step + 1)),
     "restored length": linear,
     "new function": falling,
     "fixed function": lambda optimizer, _: falling(optimizer, BATCHES * EPOCHS),
@@ -204,3 +224,13 @@ def test_a_function_beside_a_scheduler_of_torch_takes_the_new_length(tmp_path: P
 def test_schedules_of_two_lengths_are_refused(tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match=f"{RefusalError.__name__}: .*resume with 1 rank"):
         rates_of("fixed function, new function", [(1, 0.5), (2, 0)], tmp_path)
+
+
+@pytest.mark.parametrize("kind", ["hidden fixed length", "fixed class"])
+def test_a_schedule_that_is_built_as_before_keeps_its_length(kind: str, tmp_path: Path) -> None:
+    assert_follows(rates_of(kind, [(1, 0.5), (2, 0)], tmp_path)[1])
+
+
+def test_a_warm_up_beside_a_fixed_length_is_not_refused(tmp_path: Path) -> None:
+    whole, resumed = rates_of("warm-up, one cycle", [(2, 0.5), (1, 0)], tmp_path)
+    assert resumed[-1] == whole[-1]

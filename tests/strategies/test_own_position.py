@@ -1,5 +1,6 @@
 """A resume trains each batch once, whether the loader begins its epoch again or the user's code restores its position."""
 
+from collections import namedtuple
 from types import SimpleNamespace
 
 import lightning.pytorch as pl
@@ -67,6 +68,12 @@ class Augmented(Shifted):
         return index + np.random.default_rng().random() / 2
 
 
+class NoisyOnOneRank(IterableDataset):
+    def __iter__(self):
+        noise = np.random.default_rng().random(SIZE) / 2 * torch.distributed.get_rank()
+        return iter((np.arange(SIZE) + noise).tolist())
+
+
 def with_position(made, done):
     made.first = done
     return made
@@ -85,6 +92,7 @@ LOADERS = {
     "one of two": lambda done: [DataLoader(Stream(done)), DataLoader(Stream(0))],
     "sampler that begins again": lambda _: DataLoader(range(SIZE), sampler=of_one(Continuing)),
     "stream that begins again": lambda _: DataLoader(Stream(0)),
+    "stream that only one rank repeats exactly": lambda _: DataLoader(NoisyOnOneRank()),
     "augmented": lambda _: DataLoader(Augmented(0), sampler=of_one(DistributedSampler)),
     "augmented and weighted": lambda _: DataLoader(Augmented(0), sampler=WeightedRandomSampler([1] * SIZE, SIZE)),
 }
@@ -146,7 +154,9 @@ def test_a_batch_is_known_by_its_values_in_any_object():
     table = torch.arange(100.0).view(10, 10)
 
     def beginning(rows):
-        return beginning_of(iter(()), SimpleNamespace(rows=rows, sparse=rows.to_sparse(), names=np.arange(3)))
+        sparse = torch.sparse_coo_tensor([[1, 0]], [1.0, 2.0])
+        local = namedtuple("local", "sparse")(sparse)
+        return beginning_of(iter(()), SimpleNamespace(rows=rows, local=local, names=np.arange(3)))
 
     assert beginning(table[:2].T) == beginning(table[:2].T.clone()) != beginning(table[2:4].T)
     assert beginning_of(iter(()), lambda: None) == -1

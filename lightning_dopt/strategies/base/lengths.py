@@ -8,21 +8,31 @@ import math
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import partial
+from types import MethodType
 from typing import Any
+
+from torch.utils.data import DataLoader
+
+from lightning_dopt.lightning import sized_len
 
 _LENGTHS = ("T_max", "total_steps", "total_iters", "t_initial")
 """The attributes in which the schedulers of torch and timm keep their length."""
-_FUNCTIONS = ("lr_lambdas", "_scale_fn_custom")
-"""The attributes in which the schedulers of torch keep the user's functions."""
+_OF_THE_START = {"estimated_stepping_batches", "num_training_batches", "world_size"}
+"""A function that reads one of these follows the ranks of each start."""
+_LIBRARIES = ("torch.", "lightning.", "pytorch_lightning.")
 _LONGEST_LIST = 16
 """Of a longer list, such as a table of learning rates, only the length counts."""
 
 
-def is_restored_whole(scheduler: Any) -> bool:
-    """Return whether a checkpoint is known to restore all of a schedule. It holds no functions and no custom classes."""
-    is_of_torch = type(scheduler).__module__.startswith("torch.")
-    has_functions = any(getattr(scheduler, name, None) for name in _FUNCTIONS)
-    return is_of_torch and not has_functions and all(map(is_restored_whole, getattr(scheduler, "_schedulers", ())))
+def signature(scheduler: Any) -> list[float] | None:
+    """Return the numbers in a new scheduler's functions that may be lengths; ``None`` if these ask the Trainer in each call.
+
+    A checkpoint restores the attributes of a scheduler, but no function. So one with another signature has another length.
+    """
+    found = list(_in_functions(scheduler))
+    if any(isinstance(each, str) for each in found):
+        return None
+    return [each for each in found if not isinstance(each, str) and each >= 1]
 
 
 def ends_at(scheduler: Any, steps: float, tolerance: float) -> bool:
@@ -34,31 +44,45 @@ def ends_at(scheduler: Any, steps: float, tolerance: float) -> bool:
             ends_at(parts[-1], length, tolerance * steps / length) for length in {steps, max(steps - begins[-1], 1)}
         )
     lengths = [getattr(scheduler, name, None) for name in _LENGTHS]
-    numbers = numbers_in_functions(scheduler, with_constants=True)
+    variables = numbers_in_functions(scheduler)
     # A function may hold the epochs and their steps, or a warm-up and the rest.
-    if any(steps in (a * b, a + b) for a, b in itertools.combinations(numbers, 2)):
+    if any(steps in (a * b, a + b) for a, b in itertools.combinations(variables, 2)):
         return True
-    return any(isinstance(n, int | float) and math.isclose(n, steps, rel_tol=tolerance) for n in lengths + numbers)
+    numbers = [*lengths, *_in_functions(scheduler, with_constants=True)]
+    return any(isinstance(n, int | float) and math.isclose(n, steps, rel_tol=tolerance) for n in numbers)
 
 
-def numbers_in_functions(scheduler: Any, with_constants: bool = False) -> list[float]:
+def numbers_in_functions(scheduler: Any) -> list[float]:
     """Return the numbers to which the functions of a ``LambdaLR``, or the ``get_lr`` of a custom class, refer."""
+    return [each for each in _in_functions(scheduler) if not isinstance(each, str)]
+
+
+def _in_functions(scheduler: Any, with_constants: bool = False) -> Iterator[float | str]:
     functions = list(getattr(scheduler, "lr_lambdas", ()))
     if not (functions or type(scheduler).__module__.startswith("torch.")):
         functions = [getattr(scheduler, "get_lr", None)]
     seen: dict[int, Any] = {}
-    return [number for function in functions for number in _numbers(function, (), seen, with_constants)]
+    for function in functions:
+        yield from _numbers(function, (), seen, with_constants)
+    for part in getattr(scheduler, "_schedulers", ()):
+        yield from _in_functions(part, with_constants)
 
 
-def _numbers(value: Any, names: Collection[str], seen: dict[int, Any], with_constants: bool) -> Iterator[float]:
-    """Yield the numbers within a value. Of an object, only the attributes with the names that a function uses count."""
+def _numbers(value: Any, names: Collection[str], seen: dict[int, Any], with_constants: bool) -> Iterator[float | str]:
+    """Yield the numbers within a value, and the names of :data:`_OF_THE_START` that it reads.
+
+    Of an object, only the attributes with the names that a function uses count.
+    """
     if isinstance(value, int | float):
         yield value
-    if id(value) in seen or isinstance(value, int | float) or inspect.ismodule(value):
+    identity = id(value.__func__) + id(value.__self__) if inspect.ismethod(value) else id(value)
+    if identity in seen or isinstance(value, int | float) or inspect.ismodule(value):
         return
-    seen[id(value)] = value
+    seen[identity] = value
     if isinstance(value, list | tuple):
         parts = list(value) if len(value) <= _LONGEST_LIST else [len(value)]
+    elif isinstance(value, DataLoader):
+        parts = [sized_len(value)]
     elif isinstance(value, partial):
         parts = [value.func, *value.args, *value.keywords.values()]
     elif inspect.ismethod(value):
@@ -67,6 +91,7 @@ def _numbers(value: Any, names: Collection[str], seen: dict[int, Any], with_cons
     elif inspect.isfunction(value):
         code = value.__code__
         names = [*code.co_names, *(key for key in code.co_consts if isinstance(key, str))]
+        yield from _OF_THE_START.intersection(code.co_names)
         parts = [*_cells(value), *(value.__defaults__ or ()), *_named(value.__globals__, code.co_names)]
         parts += code.co_consts if with_constants else ()
     elif not names and callable(value) and inspect.isfunction(type(value).__call__):
@@ -84,6 +109,8 @@ def _cells(function: Any) -> Iterator[Any]:
 
 
 def _named(owner: Any, names: Collection[str]) -> list[Any]:
-    """Return some entries or attributes without calling a property. A property such as ``hparams`` keeps its in ``_hparams``."""
+    """Return some entries, attributes and methods without calling a property. One such as ``hparams`` keeps its in ``_hparams``."""
     held = owner if isinstance(owner, dict) else getattr(owner, "__dict__", {})
-    return [held[key] for name in names for key in (name, f"_{name}") if key in held]
+    functions = filter(inspect.isfunction, (getattr(type(owner), name, None) for name in names if name not in held))
+    methods = [MethodType(each, owner) for each in functions if not str(each.__module__).startswith(_LIBRARIES)]
+    return [*(held[key] for name in names for key in (name, f"_{name}") if key in held), *methods]

@@ -102,11 +102,14 @@ class ResumedSchedulers(StepSchedulers):
         """The steps of an epoch in the schedules; 0 if epochs have no known length or number."""
         self._built: list[dict[str, Any]] = []
         """The states of the followers before a checkpoint was loaded into them."""
+        self._signatures: list[list[float] | None] = []
+        """The :func:`.lengths.signature` of each follower as this start has built it."""
         wrap(self._patches, loops.checkpoint_connector(trainer), "restore_lr_schedulers", self._restore)
 
     def _restore(self, restore: Callable[[], None]) -> None:
         if self.loaded is not None:
             self._built = [scheduler.state_dict() for scheduler in self._followers]
+            self._signatures = list(map(lengths.signature, self._followers))
         restore()
 
     @property
@@ -129,6 +132,7 @@ class ResumedSchedulers(StepSchedulers):
                 "built_for": self._built_for,
                 "position": self.position if self._follows else None,
                 "length": self._built_for * trainer.max_epochs,
+                "signatures": self._signatures,
             }
 
     def start(self) -> None:
@@ -139,6 +143,8 @@ class ResumedSchedulers(StepSchedulers):
         batches = trainer.num_training_batches
         self._built_for = self._steps_of(batches) if trainer.max_epochs > 0 and batches < math.inf else 0
         self._follows = False
+        if saved is None:
+            self._signatures = list(map(lengths.signature, self._followers))
         if saved is None or not (self._built_for and self._built):
             return
         has_moved = saved["ranks"] != trainer.world_size and saved["built_for"] != self._built_for
@@ -159,26 +165,28 @@ class ResumedSchedulers(StepSchedulers):
     def _keeps_length(self, saved: dict[str, Any]) -> bool:
         """Return whether the restored schedulers have the stored length. If not, they are as this start has built them."""
         followers = self._followers
-        if all(map(lengths.is_restored_whole, followers)):
-            return True
-        restored = [scheduler.state_dict() for scheduler in followers]
-        _load(followers, self._built)
         limit = self._trainer.max_steps if self._trainer.max_steps > 0 else math.inf
         before = min(saved["length"], limit)
         now = min(self._built_for * self._trainer.max_epochs, limit)
-        are_fixed = [
-            lengths.ends_at(scheduler, before, _SAME) and (before == now or not lengths.ends_at(scheduler, now, _SAME))
-            for scheduler in followers
-        ]
-        if not any(are_fixed):
-            return False
-        if not all(fixed or lengths.is_restored_whole(each) for fixed, each in zip(are_fixed, followers, strict=True)):
+
+        def is_new(own: list[float] | None, stored: list[float] | None) -> bool:
+            if own is None or "signatures" in saved:
+                return own is None or own != stored
+            # Checkpoints of 0.9.0 and before have none.
+            return before != now and any(math.isclose(number, now, rel_tol=_SAME) for number in own)
+
+        stored = saved.get("signatures") or self._signatures
+        are_new = list(map(is_new, self._signatures, stored))
+        if not any(are_new):
+            return True
+        _load(followers, self._built)
+        others = (scheduler for scheduler, new in zip(followers, are_new, strict=False) if not new)
+        if any(lengths.ends_at(each, before, _SAME) and not lengths.ends_at(each, now, _SAME) for each in others):
             raise RefusalError(
                 f"with {self._trainer.world_size} rank(s), only some learning-rate schedules have the stored length; "
                 f"resume with {saved['ranks']} rank(s), or build all of them for trainer.estimated_stepping_batches"
             )
-        _load(followers, restored)
-        return True
+        return False
 
     def _fit_length(self, saved: dict[str, Any]) -> None:
         """Keep the restored schedulers, or else step those of this start to the share of the run that is done."""

@@ -26,7 +26,6 @@ from lightning_dopt.strategies.hosted.reading import PassCounter
 from lightning_dopt.strategies.hosted.step_schedulers import HostedSchedulers
 from lightning_dopt.strategies.machine import schedules
 from lightning_dopt.strategies.machine.features.self_check import SelfCheck, find
-from lightning_dopt.strategies.machine.features.whole_model import WholeModel
 from lightning_dopt.strategies.machine.first_pass import shared_seed
 from lightning_dopt.strategies.machine.rounds import SiteRounds
 from lightning_dopt_command.store.calendar import AT_LIMIT, Calendar, LoopReport
@@ -289,7 +288,7 @@ class HostedLoop(TrainerLoop):
         has_missed = self._is_shared and epoch > trainer.current_epoch
         self._rounds.loaders.begin_epoch(self._calendar)
         if has_missed:
-            pass_epochs(trainer, epoch, self._rounds.feature(WholeModel))
+            pass_epochs(trainer, epoch, self._rounds)
             private.begin_pass(trainer, repeats=False)
             self._decided_at = None
         is_at_start = not private.is_within_epoch(trainer) and self.step == self._step_before_epoch()
@@ -305,7 +304,7 @@ class HostedLoop(TrainerLoop):
     def _guarding(self, hook: str, has_missed: bool = False) -> ExitStack:
         """Return the context for a hook of an epoch. After a join or a restart, it lacks the batches before it."""
         lacks_batches = has_missed or (self.step > 0 and not self._reading.has_begun)
-        return lacking_batches(self.trainer, hook, self._rounds.feature(WholeModel)) if lacks_batches else ExitStack()
+        return lacking_batches(self.trainer, hook, self._rounds) if lacks_batches else ExitStack()
 
     def _step_before_epoch(self) -> float:
         return self._calendar.forecast.step_at(self.trainer.current_epoch)
@@ -444,7 +443,9 @@ class HostedLoop(TrainerLoop):
             self._least_epochs = self._own_epochs()
             self._schedulers.position += self.step - self._step_before_batch
             return
-        self._schedulers.check_own_rate(self._calendar.last_step(), self._last_step_with_this_machine)
+        # A decay in the last batch belongs to the epoch, and needs no length.
+        if not self._ends_epoch:
+            self._schedulers.check_own_rate(self._calendar.last_step(), self._last_step_with_this_machine)
         # With manual optimization the batch may have taken more steps than expected.
         if not trainer.lightning_module.automatic_optimization:
             self._ends_epoch |= self.step >= self._last_step_of_epoch()
@@ -558,6 +559,6 @@ class HostedLoop(TrainerLoop):
             private.validate(trainer)
         # The others have completed the last epochs while this machine was behind.
         if self._calendar.ended and self._calendar.epochs >= trainer.max_epochs > 0:
-            pass_epochs(trainer, trainer.max_epochs, self._rounds.feature(WholeModel))
+            pass_epochs(trainer, trainer.max_epochs, self._rounds)
             trainer.should_stop = False
         end()

@@ -4,22 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import partial
 from typing import Any
 
-from lightning_dopt._utils.patch import wrap_once
+from lightning_dopt._utils.patch import wrap
 from lightning_dopt.errors import Refusal
 from lightning_dopt.files.text import first_line
 from lightning_dopt.lightning import EarlyStopping, ProgressBar, rank_zero_warn
 from lightning_dopt.strategies.base.schedules import out_of_order
 from lightning_dopt.strategies.base.step_schedulers import schedulers_of
 from lightning_dopt.strategies.hosted import _private_epochs as private
+from lightning_dopt.strategies.machine.features.self_check import SelfCheck
 from lightning_dopt.strategies.machine.features.whole_model import WholeModel
+from lightning_dopt.strategies.machine.rounds import SiteRounds
 
 START, END = "on_train_epoch_start", "on_train_epoch_end"
 
 
-def pass_epochs(trainer: Any, until: int, model: WholeModel | None) -> None:
+def pass_epochs(trainer: Any, until: int, rounds: SiteRounds) -> None:
     """Run the hooks and the schedulers of the epochs before ``until``, without batches or validations.
 
     Hooks may unfreeze layers or anneal a value. Callbacks that judge or show an epoch are left out.
@@ -27,12 +28,12 @@ def pass_epochs(trainer: Any, until: int, model: WholeModel | None) -> None:
     for epoch in range(trainer.current_epoch, until):
         has_begun = private.is_within_epoch(trainer)
         if not has_begun:
-            with lacking_batches(trainer, START, model):
+            with lacking_batches(trainer, START, rounds):
                 for owner in _owners(trainer):
                     private.call_hook(trainer, owner, START)
-        if model is not None:
+        if model := rounds.feature(WholeModel):
             model.within_missed_epoch(epoch)
-        with out_of_order(schedulers_of(trainer)), lacking_batches(trainer, END, model):
+        with out_of_order(schedulers_of(trainer)), lacking_batches(trainer, END, rounds):
             # Lightning steps these schedulers within the last batch.
             if not (has_begun and trainer.is_last_batch):
                 trainer.fit_loop.epoch_loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
@@ -41,12 +42,12 @@ def pass_epochs(trainer: Any, until: int, model: WholeModel | None) -> None:
         private.start_at_epoch(trainer, epoch + 1)
 
 
-def lacking_batches(trainer: Any, name: str, model: WholeModel | None) -> ExitStack:
+def lacking_batches(trainer: Any, name: str, rounds: SiteRounds) -> ExitStack:
     """Within the block, a failure of this hook does not end the machine. It may average over batches that were missed."""
 
-    def call(owner: Any, hook: Callable[..., None], *args: Any) -> None:
+    def call(hook: Callable[..., None], owner: Any, *args: Any) -> None:
         try:
-            hook(*args)
+            hook(owner, *args)
         except Exception as error:
             if isinstance(error, Refusal):
                 raise
@@ -54,12 +55,16 @@ def lacking_batches(trainer: Any, name: str, model: WholeModel | None) -> ExitSt
                 f"the rest of {type(owner).__name__}.{name} is left out, since it fails without the batches that this machine "
                 f"has missed ({type(error).__name__}: {first_line(error)})"
             )
-            if model is not None:
+            if model := rounds.feature(WholeModel):
                 model.unfreeze_as_run()
+            if (check := rounds.feature(SelfCheck)) and not has_step_schedule:
+                check.failed_hook = f"{type(owner).__name__}.{name}"
 
+    has_step_schedule = any(config.interval == "step" for config in trainer.lr_scheduler_configs)
     patches = ExitStack()
-    for owner in _owners(trainer):
-        patches.callback(wrap_once(owner, name, partial(call, owner)))
+    # The classes are patched, since a hook may pickle or copy the module.
+    for kind in dict.fromkeys(map(type, _owners(trainer))):
+        wrap(patches, kind, name, call)
     return patches
 
 

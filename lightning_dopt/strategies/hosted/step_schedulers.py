@@ -65,7 +65,12 @@ class HostedSchedulers(StepSchedulers):
         counted = [(config.scheduler, config.frequency) for config in self._configs]
         counted += [(schedule.scheduler, 1) for schedule in self._manual]
         for scheduler, frequency in counted:
-            if schedules.ends_at(scheduler, own_length / frequency, NEAR):
+            # The length of the run itself weighs more than a product or a constant that happens to equal this machine's.
+            has_shared_length = any(
+                math.isclose(number, factor * own_length / frequency, rel_tol=NEAR / 10)
+                for number in schedules.numbers_in_functions(scheduler)
+            )
+            if not has_shared_length and schedules.ends_at(scheduler, own_length / frequency, NEAR):
                 self.epoch_factor = None
                 rank_zero_info(
                     f"{type(scheduler).__name__} was built for the {own_length:,.0f} steps that this machine would take alone, "

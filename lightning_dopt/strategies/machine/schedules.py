@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from lightning_dopt.strategies.base.lengths import ends_at as ends_at
-from lightning_dopt.strategies.base.lengths import numbers_in_functions
+from lightning_dopt.strategies.base.lengths import numbers_in_functions as numbers_in_functions
 from lightning_dopt.strategies.base.schedules import position_of
 from lightning_dopt_command.store.calendar import Calendar, LoopReport
 

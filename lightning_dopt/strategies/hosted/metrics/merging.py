@@ -137,7 +137,9 @@ class MergedValidation:
 
     def _is_shared(self, logged: _private.Logged) -> bool:
         is_monitored = not self._monitored.isdisjoint(logged.names)
-        return is_monitored or (logged.is_synced and not logged.name.startswith(OF_THE_MACHINE))
+        # A hook may log the result of a metric that has stayed, which DDP would have made equal on all ranks.
+        is_synced = logged.is_synced or (bool(self._staying) and not logged.is_from_batches)
+        return is_monitored or (is_synced and not logged.name.startswith(OF_THE_MACHINE))
 
     def _pending(self) -> list[_private.Logged]:
         """Return the values that have to be merged now, and note those that stay local."""

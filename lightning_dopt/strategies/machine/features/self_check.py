@@ -27,6 +27,7 @@ from lightning_dopt.strategies.machine.batches import BatchSums
 from lightning_dopt.strategies.machine.datasets import keyed_hash
 from lightning_dopt.strategies.machine.features.base import Feature
 from lightning_dopt.strategies.machine.loaders import TrainingData
+from lightning_dopt.strategies.machine.rates import scheduled_share
 from lightning_dopt.strategies.machine.samples import TRAINED, VALIDATED
 from lightning_dopt.strategies.machine.tensors import is_plain, whole
 
@@ -40,6 +41,10 @@ OBSERVED_PASSES = 2.0
 KEPT_EPOCHS = 256
 LOSSES = 8
 """The number of batches over which the first and the last loss are averaged."""
+
+
+_HIGHER_RATE = 1.5
+"""A learning rate above this multiple of the run's has missed a decay."""
 
 
 def _lowest(parts: Iterable[Tensor], count: int) -> Tensor:
@@ -66,6 +71,8 @@ class SelfCheck(Feature):
     is_in_step = False
     fault = ""
     """Why the run would train something else than its script means, once this machine takes part."""
+    failed_hook = ""
+    """A hook whose rest was left out since the last sync. It may have lowered the learning rate."""
     is_newcomer = False
     """Whether this machine comes after another one, and has never sent a change. The same on all ranks."""
 
@@ -111,9 +118,23 @@ class SelfCheck(Feature):
     @override
     def before_sync(self) -> None:
         """Turn away a newcomer with a fault, before its steps reach the run."""
+        hook, self.failed_hook = self.failed_hook, ""
+        if hook and self.exchange is not None:
+            self._compare_rates(hook)
         if self.is_newcomer:
             self.is_newcomer = False
             self.rounds.run(self._admit)
+
+    def _compare_rates(self, hook: str) -> None:
+        of_run = max((offer.rate for offer in self.rounds.site.head.counted), default=0.0)
+        own = scheduled_share(self.rounds.loop.optimizers)
+        if 0 < _HIGHER_RATE * of_run < own:
+            find(
+                self.rounds,
+                "schedule",
+                f"this machine has {own / of_run:.2g} times the run's learning rate, since {hook} fails for the epochs that it "
+                "has missed; let that hook handle an epoch without batches",
+            )
 
     async def _admit(self) -> None:
         if self.fault and not os.environ.get(launcher.ALLOW_CHANGES):
