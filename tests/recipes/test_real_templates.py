@@ -1,6 +1,7 @@
 """With the templates of published models, each answer is trained after the very prompt that the model gets in use."""
 
 import os
+from unittest import mock
 
 import pytest
 from lightning_dopt.recipes.llm.finetune.chats import ChatTokens, LostError
@@ -126,3 +127,11 @@ def test_a_token_does_not_span_the_end_of_the_prompt():
     assert ids[: trained.index(True)] == made.encode(prompts_in_use(made, chat)[0])
     assert made.convert_ids_to_tokens(ids[trained.index(True) :][:2]) == ["Ċ", "</think>"]
     assert "ĊĊ" in made.tokenize(made.decode(ids))
+
+
+def test_a_long_chat_is_written_a_few_times_for_each_answer():
+    made = tokenizer_of("qwen3_5_think")
+    tokens = ChatTokens(made)
+    with mock.patch.object(made, "apply_chat_template", wraps=made.apply_chat_template) as written:
+        assert len(tokens.drafts(Chat(turns(20)))) == 20
+    assert written.call_count <= 4 * 20

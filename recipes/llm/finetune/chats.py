@@ -100,13 +100,16 @@ class ChatTokens:
         if template.repeats:
             raise LostError("writes each answer twice")
         messages = [self._bare(message) for message in chat.messages]
-        remaining = [k for k, message in enumerate(messages) if is_answer(message)]
+        guarded = [_guarded(message) if is_answer(message) else message for message in messages]
+        indices = [k for k, message in enumerate(messages) if is_answer(message)]
+        remaining = {k: template.try_write(guarded[:k], chat.tools, prompt=True) for k in indices}
         drafts = []
         # Each example ends with the last answer that is left, and also trains the earlier ones that the template keeps whole.
         while remaining:
-            draft = self._draft(template, replace(chat, messages=messages[: remaining[-1] + 1]), remaining)
+            end = max(remaining) + 1
+            draft = self._draft(template, replace(chat, messages=messages[:end]), guarded[:end], remaining)
             drafts.append(draft)
-            remaining = [k for k in remaining if k not in draft.answers]
+            remaining = {k: prompt for k, prompt in remaining.items() if k not in draft.answers}
         return drafts[::-1]
 
     def _bare(self, message: Message) -> Message:
@@ -123,15 +126,14 @@ class ChatTokens:
 
     # ------------------------------------------------------------------ text
 
-    def _draft(self, template: Template, chat: Chat, remaining: list[int]) -> Draft:
-        """Write a chat that ends with an answer, and find those of the remaining answers that have lost nothing."""
-        last = remaining[-1]
+    def _draft(self, template: Template, chat: Chat, messages: list[Message], asked: dict[int, str]) -> Draft:
+        """Write a chat that ends with an answer, and find those of the remaining answers that have lost nothing.
+
+        ``messages`` are its guarded ones, and ``asked`` has the prompt of each remaining answer.
+        """
+        last = len(messages) - 1
         answer = chat.messages[-1]
-        messages = list(chat.messages)
-        for k in remaining:
-            messages[k] = _guarded(messages[k])
         text = template.write(messages, chat.tools)
-        asked = {k: template.try_write(messages[:k], chat.tools, prompt=True) for k in remaining}
         spans = self._spans(template, messages, chat.tools, text, asked)
         start, end = spans.pop(last)
         whole = text
@@ -149,7 +151,7 @@ class ChatTokens:
                 raise LostError(f"ends its prompt such that message {last + 1} cannot follow, as if thinking were off")
             text = asked[last] + following
             start, end = len(asked[last]), len(text)
-        _check_context(text, chat, remaining)
+        _check_context(text, chat, list(asked))
 
         if not self._is_ended(text[start:end]):
             closing = template.call_closing if "tool_calls" in answer else template.ends[0]
@@ -205,7 +207,9 @@ class ChatTokens:
         self, template: Template, messages: list[Message], tools: list[Any] | None, text: str, asked: dict[int, str]
     ) -> dict[int, Span]:
         """Find the answers to some prompts in the text of their chat, each with its end if one follows."""
-        spans = {k: self._span(template, messages, tools, text, k, prompt) for k, prompt in asked.items()}
+        # Looking for an earlier answer that lacks its prompt would write the chat again for nothing.
+        wanted = (k for k, prompt in asked.items() if k + 1 == len(messages) or text.startswith(prompt))
+        spans = {k: self._span(template, messages, tools, text, k, asked[k]) for k in wanted}
         # Markers do not tell the answers apart: they only widen what is found, and only if all answers count.
         if len(asked) == sum(message["role"] == "assistant" for message in messages):
             marks = template.marks(messages, tools, text)
