@@ -337,8 +337,7 @@ class _ModelOfSites(MeanModel):
         rounds = self._run.rounds
         rounds.writes.compare()
         if validates:
-            with self._run._stopping():
-                rounds.before_validation()
+            rounds.before_validation()
             rounds.note_validated_model()
         elif not rounds.module_is_as_validated:
             rounds.show()

@@ -56,7 +56,6 @@ a round             ``rounds``, ``sender``, ``closer``, ``offers``, ``results``,
 the round leader    ``closing`` (when, and with which weights), ``data_sets``, ``screening``, ``proposal``, ``fitting``
 tensors             ``layout``, ``fragments``, ``anchors``, ``trees`` (as bytes), ``pretrained``, ``pooling``
 a changing set      ``freezing``, ``added``, ``unmoved``; ``states`` for tensors without anchors
-validations         ``interim`` (a mean between two rounds)
 speed               ``pace``, ``heartbeats``, ``placement`` (of the state), ``forecast``
 many sites          ``averaging``, ``remainders``, ``traffic`` (in closed form), ``capacity``
 snapshots           ``snapshots``, ``snapshot_writer``, ``first_snapshot``, ``compact``, ``progress``

@@ -13,7 +13,6 @@ from lightning_dopt_command.store.log import Record
 from . import agreement, reunion, snapshots
 from .features.base import SiteFeature
 from .history import History
-from .interim import InterimMean
 from .joining import RunEntry
 from .keeping import CopyKeeper
 from .layout import Layout
@@ -66,7 +65,6 @@ class Site:
     rounds: StoreRounds
     mode: Mode
     presence: Presence
-    interim: InterimMean
     created: bool
     """Whether this site has brought the model into the run."""
     is_newcomer: bool
@@ -141,7 +139,6 @@ class Site:
         self.rounds = StoreRounds(self.counter, self.live, self.pace, self.standing, self.features)
         self.presence = Presence(self.entry, self.rounds)
         self.mode = Online(self) if own_model is None else Offline(self, own_model, self.presence.enter_late)
-        self.interim = InterimMean(self)
         for feature in self.features:
             feature.joined()
         if not (self.ended or start.is_offline):
@@ -220,7 +217,6 @@ class Site:
         if seconds is not None:
             self.pace.stepped(seconds)
         self.live.stepped()
-        self.interim.forget()
 
     def trained(self, samples: float, loss: float = math.nan) -> None:
         """Count the samples or tokens since the last call, which the site's weight follows, and note their mean loss."""
@@ -237,7 +233,6 @@ class Site:
     async def sync(self) -> None:
         """Apply the round that is due, and begin the next. :attr:`step` jumps if the run has moved on."""
         self.tasks.raise_errors()
-        self.interim.forget()
         # A validation or a checkpoint may have freed copies of the model.
         self.layout.fragments[0].release_memory()
         self.standing.spoiled = False
@@ -268,7 +263,6 @@ class Site:
 
     async def _take_last_rounds(self) -> None:
         self.counter.end_here()
-        self.interim.forget()
         while True:
             try:
                 await self.mode.take_last()

@@ -257,7 +257,7 @@ class Recorded(Net):
 
 
 @pytest.mark.parametrize("slower", [1, 3])
-def test_frequent_validations_score_new_weights_and_are_no_plateau(tmp_path, slower):
+def test_frequent_validations_score_the_shared_model_and_are_no_plateau(tmp_path, slower):
     def script(machine):
         module = Recorded()
         saver = ModelCheckpoint("saved", monitor="val_loss")
@@ -271,7 +271,7 @@ def test_frequent_validations_score_new_weights_and_are_no_plateau(tmp_path, slo
         seen, best, epochs = outcome.result
         for weights, score in [*seen, best]:
             assert score == pytest.approx(loss_of(weights, seeds=(0, 5)))
-        assert len({score for _, score in seen}) == len(seen)
+        assert len({score for _, score in seen}) < len(seen)
         assert epochs == 8
         assert {batch.lr for batch in outcome.batches} == {0.01}
 

@@ -170,7 +170,7 @@ def test_validation_checkpoints_and_the_export_have_the_model_of_the_run(tmp_pat
 
     module, every = Sees(normed), ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=2, save_top_k=-1)
     module.net[0].bias.requires_grad_(False)
-    alone(tmp_path / "run", module, val=regression(), max_epochs=1, val_check_interval=4, callbacks=[every])
+    alone(tmp_path / "run", module, val=regression(), max_epochs=1, val_check_interval=2, callbacks=[every])
     torch.testing.assert_close(seen["validated", 4], seen["live", 3], rtol=0, atol=1e-6)
     assert not torch.allclose(seen["validated", 4], seen["live", 4])
     assert torch.equal(seen["validated", 8], flat(module))

@@ -515,9 +515,8 @@ class SiteStrategy(AtSite, ReplicaStrategy):
 
     A site is an ordinary Lightning job. The first one creates the run; others join and leave at any time, with any number of ranks
     and any speed. ``max_steps`` and ``global_step`` count the steps of the run, so a site that joins or is slow skips some.
-    Validation, checkpoints and the result of ``fit`` are the run's model after the last round. Validations that come more often
-    than rounds take a mean of the sites. Sites with the same data count by their samples, or by what the module's
-    ``loss_count(batch)`` returns.
+    Validation, checkpoints and the result of ``fit`` are the run's model after the last round. Sites with the same data count by
+    their samples, or by what the module's ``loss_count(batch)`` returns.
     With ``DOPT_SECRET`` in the environment every object is encrypted.
     Module and data module may have a method ``shared_facts()`` that returns JSON values by name, such as the classes. A site
     with other values than the run's first is refused. The weights that the module's ``pretrained_weights()`` returns by name, or

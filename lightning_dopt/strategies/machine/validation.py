@@ -10,9 +10,7 @@ from lightning_dopt._utils.patch import patch
 
 
 class Validations:
-    """Follows the validations of a fit, on every rank.
-
-    In pooled rounds no weights move between rounds, so two may see the same.
+    """Follows the validations of a fit, on every rank. The run's model moves only in rounds, so two may see the same.
 
     Args:
         closing: Is closed at the end of the fit.
