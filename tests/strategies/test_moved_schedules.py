@@ -216,9 +216,9 @@ def test_a_custom_class_takes_the_length_of_the_new_start(
     assert_follows(rates, BATCHES * EPOCHS // after)
 
 
-def test_a_function_beside_a_scheduler_of_torch_takes_the_new_length(tmp_path: Path) -> None:
+def test_a_function_beside_a_scheduler_of_torch_follows_the_run(tmp_path: Path) -> None:
     _, rates = rates_of("both", [(1, 0.5), (2, 0)], tmp_path)
-    assert [rate for _, rate in rates] == pytest.approx([0.1 * (1 - done) * 36 / 35 for done, _ in rates], abs=1e-9)
+    assert [rate for _, rate in rates] == pytest.approx([0.1 * (1 - done) * 72 / 71 for done, _ in rates], abs=1e-9)
 
 
 def test_schedules_of_two_lengths_are_refused(tmp_path: Path) -> None:

@@ -154,7 +154,7 @@ def test_a_batch_is_known_by_its_values_in_any_object():
     table = torch.arange(100.0).view(10, 10)
 
     def beginning(rows):
-        sparse = torch.sparse_coo_tensor([[1, 0]], [1.0, 2.0])
+        sparse = torch.sparse_coo_tensor([[1, 0]], [1.0, 2.0], check_invariants=True)
         local = namedtuple("local", "sparse")(sparse)
         return beginning_of(iter(()), SimpleNamespace(rows=rows, local=local, names=np.arange(3)))
 

@@ -3,6 +3,7 @@
 import pytest
 import torch
 from lightning.pytorch import Callback
+from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 
 import lightning_dopt as dopt
@@ -47,6 +48,21 @@ def test_in_a_trainer_and_training_stays_as_it_is():
         return models
 
     assert_new_and_common(*on_ranks(job, timeout=240))
+
+
+def test_a_checkpoint_after_such_a_validation_holds_no_older_model(tmp_path):
+    def job(_):
+        strategy = dopt.SlowLinkStrategy(link=SLOW, link_step_seconds=0.2)
+        saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=3, save_top_k=-1)
+        options = {"limit_val_batches": 1, "val_check_interval": 2, "num_sanity_val_steps": 1}
+        made = trainer(strategy, max_steps=6, callbacks=[saver, scored := Scored()], **options)
+        made.fit(Regressor(large, gentle), regression(256), regression())
+        return scored.models[:2]
+
+    (untrained, validated), _ = on_ranks(job, timeout=240)
+    saved = Regressor(large)
+    saved.load_state_dict(torch.load(tmp_path / "step=3.ckpt")["state_dict"])
+    assert (flat(saved) - untrained).norm() > (validated - untrained).norm() > 0
 
 
 def test_in_a_plain_loop():

@@ -14,9 +14,9 @@ pytestmark = pytest.mark.slow
 
 
 class WithMean(Regressor):
-    def __init__(self, decay):
+    def __init__(self, factor):
         super().__init__()
-        self.decay, self.losses = decay, []
+        self.factor, self.losses = factor, []
 
     def training_step(self, batch, batch_idx):
         loss = self.loss(batch)
@@ -26,7 +26,7 @@ class WithMean(Regressor):
     def on_train_epoch_end(self):
         torch.stack(self.losses).mean()
         self.losses.clear()
-        self.trainer.optimizers[0].param_groups[0]["lr"] *= self.decay
+        self.trainer.optimizers[0].param_groups[0]["lr"] *= self.factor
 
 
 class Snapshots(Callback):
