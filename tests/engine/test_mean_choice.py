@@ -64,7 +64,7 @@ def test_a_resumed_run_counts_its_earlier_means():
     assert resumed.choose(400) == whole.choose(400) == Mean.SHARED != behind(16).choose(400)
 
 
-def test_validations_take_a_mean_while_the_shared_model_is_stale_and_checkpoints_do_not():
+def test_validations_take_a_mean_while_the_shared_model_is_stale_and_so_do_checkpoints():
     choice, resumed, state = behind(16), behind(16), {"step": 30}
     assert [choice.choose(step, rounds=rounds) for step, rounds in [(10, 1), (10, 1), (20, 2)]] == [Mean.SHARED] * 3
     assert choice.choose(25) == Mean.SHARED
@@ -72,7 +72,7 @@ def test_validations_take_a_mean_while_the_shared_model_is_stale_and_checkpoints
     choice.save(state)
     resumed.load(state)
     for each in (choice, resumed):
-        assert each.choose(35) == Mean.SHARED
+        assert each.choose(35) == Mean.COMPRESSED
         assert each.choose(40, rounds=3) == Mean.COMPRESSED
         assert each.choose(50, rounds=5) == Mean.SHARED
 

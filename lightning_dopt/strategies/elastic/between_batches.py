@@ -44,8 +44,8 @@ class AnchorModel(ConsensusModel):
         """Do nothing, for the same reason."""
 
     @override
-    def show(self, read_only: bool = False) -> None:
-        super().show(read_only)
+    def show(self, read_only: bool = False, validates: bool = False) -> None:
+        super().show(read_only, validates)
         self._shows_anchors = not self.engine.written
 
     @override
