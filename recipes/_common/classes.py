@@ -21,7 +21,8 @@ class RankClasses(NamedTuple):
     """The classes in each split of one rank."""
 
     train: list[str]
-    val: list[str]
+    val: dict[str, int]
+    """With the number of their examples."""
     test: list[str]
     given: list[str] | None
     """Its option ``classes``."""
@@ -34,6 +35,10 @@ class RankClasses(NamedTuple):
     def labels(self) -> set[str]:
         """The classes of all splits."""
         return {*self.train, *self.val, *self.test}
+
+    def validates_much(self, label: str) -> bool:
+        """Check whether a class is a tenth of validation, with more examples than a rare one has by chance."""
+        return self.val.get(label, 0) >= max(3, sum(self.val.values()) / 10)
 
 
 def agree(ranks: Sequence[RankClasses], trains: bool, declared: list[str]) -> tuple[list[str], list[str]]:
@@ -78,8 +83,10 @@ def agree(ranks: Sequence[RankClasses], trains: bool, declared: list[str]) -> tu
             raise InputError(f"ranks spell a class {other!r} and {label!r}: rename one, or list both in --data.classes")
         if trains and not declared:
             raise InputError(f"a class is spelled {other!r} and {label!r}: rename one, or {as_classes(found)}")
-    if untrained and not declared and not any(trained.intersection(own.val) for own in ranks):
-        doubt = f"validation has the classes {listed(map(repr, untrained), 3)}, and none of those of training"
+    shares_none = not any(trained.intersection(own.val) for own in ranks)
+    large = [label for label in untrained if shares_none or any(own.validates_much(label) for own in ranks)]
+    if large and not declared:
+        doubt = f"much of validation has the class(es) {listed(map(repr, large), 3)}, which training lacks"
         raise InputError(f"{doubt}: rename them, or {as_classes(found)}")
     if trains and not declared:
         refuse_doubts(doubts(sorted(found), any(own.has_cells for own in ranks)))

@@ -32,8 +32,7 @@ from .wording import listed, warn
 METRIC = "may_have_seen_held_out"
 """Is logged as 1 with the scores of a model that has the mark of :mod:`lightning_dopt.export.division`."""
 FRACTION = "--data.val_fraction"
-BY_COUNT = "began_by_count"
-"""The entry of a data module's state for a run that 0.9.0 or an earlier release has begun. Their own states lack it."""
+BY_COUNT = division.BY_COUNT
 
 
 class History:
@@ -43,8 +42,15 @@ class History:
         self.mark: division.Mark = None
         self.rows_have_changed = False
         """Whether this fit resumes on other rows, until training starts."""
+        self.export_is_by_count = False
+        """Whether the model begins as the export of a run that has held out a number of rows."""
         self._is_of_run = False
         self._has_warned = False
+
+    def start_from(self, name: str) -> None:
+        """Take the mark and the rule of a model, if it is a local export."""
+        self.mark = division.of_export(name)
+        self.export_is_by_count = division.began_by_count(name)
 
     def join(self, mark: division.Mark) -> None:
         """Take the mark of a hosted run. A machine's own checkpoint cannot remove it."""
@@ -191,6 +197,7 @@ class DividedData(LightningDataModule):
         has_others = trainer is not None and (trainer.num_nodes > 1 or has_unseen_replicas(trainer))
         self._is_alone = not has_others and len(set(paths)) == 1
         self._rule = max(rules, key=itemgetter(FRACTION))
+        self._began_by_count |= stage != "fit" and self._history.export_is_by_count
         if stage != "fit" or trainer is None or trainer.datamodule is not self:
             return
         self._began_by_count = False
@@ -211,11 +218,9 @@ class DividedData(LightningDataModule):
             self._began_by_count = True
             self._score_by_count()
 
-    def _may_be_of_update(self, state_dict: Mapping[str, Any]) -> bool:
-        """Check whether the rules of the readers may have changed the rows, which the user cannot restore."""
-        trainer: Any = self.trainer
-        is_older = BY_COUNT not in state_dict and not trainer.lightning_module.resume.is_finished
-        return bool(state_dict.get("other_rules") or is_older)
+    def rule_for_export(self) -> dict[str, bool]:
+        """Return how the run began, so that a test of its export scores no row that it has trained on."""
+        return {BY_COUNT: self._began_by_count}
 
     def shared_facts(self) -> dict[str, Any]:
         """Return the mark and the rule for a new hosted run. A machine that joins repeats the run's entries."""

@@ -101,7 +101,7 @@ def doubts(classes: Sequence[str], are_cells: bool = True) -> list[str]:
         kinds |= {
             f"look like scores, and this recipe does not do regression ({_OWN_MODULE})": scores,
             f"look like lists, and a row can have only one label ({_OWN_MODULE})": lists,
-            "may name the classes that other rows number": names if len(names) == len(numbers) > 1 else [],
+            "may name the classes that other rows number": names if min(len(names), len(numbers)) > 1 else [],
         }
     advice = f"if they are classes, {as_classes(classes)}"
     return [f"the label(s) {listed(map(repr, found))} {what}; {advice}" for what, found in kinds.items() if found]

@@ -281,6 +281,8 @@ class WholeRun(LightningModule):
         metrics = {"0": self.initial_metrics} | self._last_metrics
         card["options"] = shown
         card["metrics"] = {step: values for step, values in metrics.items() if values}
+        if hasattr(trainer.datamodule, "rule_for_export"):
+            card |= trainer.datamodule.rule_for_export()
         if hasattr(trainer.datamodule, "card_facts") and not self._is_private():
             card["data"] = trainer.datamodule.card_facts()
         return dict(json.loads(json.dumps(card, default=str)))

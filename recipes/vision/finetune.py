@@ -14,7 +14,7 @@ from torch.nn import functional
 
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.export import KEY, division
+from lightning_dopt.export import KEY
 from lightning_dopt.lightning import Callback, rank_zero_info, rank_zero_warn
 from lightning_dopt.lowrank.convert import conversions
 from lightning_dopt.lowrank.saved import create_timm
@@ -116,7 +116,7 @@ class Finetune(Classifier):
         self.name, self.model_args = network.timm_name(name), dict(model_args or {})
         self.pretrained, self.freeze_statistics = pretrained, freeze_statistics
         if pretrained:
-            self.history.mark = division.of_export(self.name)
+            self.history.start_from(self.name)
         else:  # the name alone would give only the architecture
             self.start_options = "--model.name with --model.pretrained true"
         self._chooses = freeze_statistics is None

@@ -191,7 +191,7 @@ def places_of(
 
     The classes are those of the given table, else those of the folders. If these name fewer than two, tables among the
     ``others`` do, which are files with their paths below the root. Any table or list there may name splits, and so may one next to
-    the root that has the paths of its images.
+    the root that is known to be about its images.
     """
     account = folder.account
     kept = {name: name.rpartition("/")[0] for name in names if account.keeps(name)}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import sys
 from collections import Counter
@@ -21,7 +20,6 @@ from torch.utils.data import DataLoader
 
 from lightning_dopt.data import PartitionSampler
 from lightning_dopt.errors import RefusalError
-from lightning_dopt.export import division
 from lightning_dopt.files.terminal import printable
 from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.tools import check_float, check_int
@@ -57,8 +55,6 @@ from .sheet import contact_sheet
 _DRAWN = 40
 """Classes on a contact sheet."""
 _SEED = "--data.seed"
-_LAST_BY_COUNT = 9
-"""The format of the exports of 0.9.0."""
 
 
 class PictureFolder(DividedData):
@@ -186,8 +182,6 @@ class PictureFolder(DividedData):
         self._look_at_run(stage)
         self._stored = stored_classes(self, stage) if stage == "fit" else self._classes_of_model()
         folder = self._find(stage)
-        if stage != "fit" and self._config_of_model().get(division.FORMAT_OF_TIMM, math.inf) <= _LAST_BY_COUNT:
-            self._began_by_count = True
         if self._began_by_count:
             self._score_by_count()
         if self.trainer is None or self.trainer.local_rank == 0:  # a warning would be shown on the first node only
@@ -247,8 +241,8 @@ class PictureFolder(DividedData):
         self._found = set(chain.from_iterable(gather(self.trainer, sorted(folder.labels()))))
         if self._typed_classes is not None:
             self._given = spelled(self._typed_classes, self._found)
-        train, val, test = (list(counts_of(self.splits[name])) for name in ("train", "val", "test"))
-        own = RankClasses(train, val, test, self._given, has_cells=folder.classes_from is not None)
+        train, val, test = (counts_of(self.splits[name]) for name in ("train", "val", "test"))
+        own = RankClasses(list(train), dict(val), list(test), self._given, has_cells=folder.classes_from is not None)
         if not own.has_cells and len(own.labels) == 1:
             paths = (picture.name.split("/") for picture in chain.from_iterable(self.splits.values()))
             own = own._replace(inner=sorted({path[1] for path in paths if len(path) > 2}))
@@ -541,7 +535,7 @@ class PictureFolder(DividedData):
         holds_out_the_same = state_dict.get("held_out") == self._held_out()
         if BY_COUNT not in state_dict and before == set(gather(trainer, self._fingerprint_by_count())):
             holds_out_the_same = True
-        elif not self._may_be_of_update(state_dict):
+        elif not state_dict.get("other_rules"):
             holds_out_the_same = self._accept_other_images(state_dict, holds_out_the_same)
         self._history.change_rows(f"{trainer.ckpt_path} was trained on different images", holds_out_the_same)
 

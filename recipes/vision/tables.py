@@ -41,7 +41,7 @@ class Tables:
         self._beside: set[Path] = set()
         self._root = Path()
         self._by_paths: set[Path] = set()
-        """The tables next to the folder that the user has not named."""
+        """The tables next to the folder that count only by their paths."""
 
     @cached_property
     def _images(self) -> set[str]:
@@ -60,7 +60,7 @@ class Tables:
         return LabelTable(file, self._columns, self._images).require_labels()
 
     def near(self, root: Path, depth: int, more: Collection[Path], given: Sequence[LabelTable]) -> list[LabelTable]:
-        """Open the tables near the top of the folder and some ``more``, its lists, and those next to it that have its paths."""
+        """Open the tables near the top of the folder and some ``more``, its lists, and those next to it that are about it."""
         files = {
             *more,
             *(file for file, name in self._others.items() if is_table(name) and name.count("/") <= depth + 1),
@@ -78,12 +78,15 @@ class Tables:
         self._by_paths = {file for file in files if file not in self._others and not file.match(pattern)}
         self._by_paths -= {table.file for table in given}
         found = tables_among(sorted(files), self._columns, self._images) if files else []
+        named = [table for table in found if table.file in self._beside and self._paths.are_names(table.entries)]
+        if named:
+            self._by_paths -= self._paths.naming_all({table.file: table.all_entries() for table in named})
         return [table for table in found if table.file in self._others or self._is_about_images(table)]
 
     def _is_about_images(self, table: LabelTable) -> bool:
         if not table.fitting or table.file not in self._by_paths or self._paths.are_listed_in(table.entries):
             return bool(table.fitting)
-        if any(map(is_image, table.entries)):
+        if any(map(is_image, table.entries)) or self._paths.are_names(table.entries):
             self._account.note("lists with other paths (--data.split_by follows one)", [table.file])
         return False
 

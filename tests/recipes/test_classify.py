@@ -120,7 +120,7 @@ def test_classes_that_cannot_be_meant_are_refused() -> None:
         "spelled 'A' and 'a'": ({"a", "b"}, {"A"}, None),
         "spelled 'a' and 'a.'": ({"a", "a.", "b"}, set(), None),
         "spelled 'a' and '\uff41'": ({"a", "\uff41", "b"}, set(), None),
-        "validation has the classes 'c', and none": ({"a", "b"}, {"c"}, None),
+        "'c', which training lacks": ({"a", "b"}, {"c"}, None),
         "only one class": ({"a"}, set(), None),
         "does not list 'c'": ({"a", "c"}, set(), ["a", "b"]),
     }

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from lightning_dopt import SiteStrategy
-from lightning_dopt.export import export_checkpoint
+from lightning_dopt.export import KEY, export_checkpoint
 from recipes._common.history import BY_COUNT, DividedData
 from recipes.last_checkpoint import LastCheckpoint
 from recipes.llm.classify import LabeledTexts, TextClassifier
@@ -161,16 +161,42 @@ def test_a_run_that_began_by_count_never_scores_what_it_has_trained_on(kind: str
 
 
 @pytest.mark.slow
-def test_an_export_of_a_release_that_counted_is_tested_on_what_it_has_held_out() -> None:
-    data = data_of("images", "set", range(120, 200), val_fraction=0.2)
+@pytest.mark.parametrize("kind", ["texts", "images"])
+def test_an_export_of_a_run_that_counted_is_tested_on_what_it_has_held_out(kind: str) -> None:
+    save_bert()
+
+    def tested(checkpoint: str) -> int:
+        export_checkpoint(checkpoint, "model", overwrite=True)
+        data = data_of(kind, "set", range(120, 200), val_fraction=0.2)
+        trainer("auto", 1).test(Finetune("local-dir:model") if kind == "images" else TextClassifier("model"), data)
+        return len(data.splits["test"] if kind == "images" else data.test)
+
+    data = data_of(kind, "set", range(120, 200), val_fraction=0.2)
     fit(data, 1)
-    with mock.patch("lightning_dopt.export.formats.FORMAT", 9):
-        export_checkpoint("run/last.ckpt", "model")
-    images, draws, scored = data._drawn
-    unseen = scored & holdout.by_count(images, draws, 0.2)
-    tested = PictureFolder("set", val_fraction=0.2)
-    trainer("auto", 1).test(Finetune("local-dir:model"), tested)
-    assert len(tested.splits["test"]) == unseen.sum() < scored.sum()
+    by_threshold = len(rows_of(data)[1])
+    assert tested("run/last.ckpt") == by_threshold
+    saved = torch.load("run/last.ckpt")
+    del saved[KEY]["card"][BY_COUNT], saved[type(data).__name__][BY_COUNT]
+    torch.save(saved, "run/last.ckpt")
+    unseen = tested("run/last.ckpt")
+    fit(data, 2)
+    assert tested("run/last.ckpt") == unseen == len(rows_of(data)[1]) < by_threshold
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["texts", "images"])
+def test_a_run_that_counted_continues_on_other_data_only_if_that_is_allowed(kind: str, monkeypatch) -> None:
+    save_bert()
+    data = data_of(kind, "set", range(20))
+    fit(data, 1)
+    saved = torch.load("run/last.ckpt")
+    for entry in (BY_COUNT, "counted_max_val", "samples"):
+        saved[type(data).__name__].pop(entry, None)
+    torch.save(saved, "run/last.ckpt")
+    with pytest.raises(ValueError, match=r"other training.*allow_changes"):
+        fit(data_of(kind, "other", range(20, 60)), 2)
+    monkeypatch.setenv("DOPT_ALLOW_CHANGES", "1")
+    assert fit(data_of(kind, "other", range(20, 60)), 2).history.mark == []
 
 
 @pytest.mark.slow

@@ -41,6 +41,8 @@ def records(path: str, kind: type[TextData] = TextData, **options) -> list:
 def test_the_lists_of_other_data_divide_nothing(place: str, entry: str) -> None:
     photos()
     entries = [entry.format(k=k, label=label) for k, label in enumerate(LABELS)]
+    if entry == "{k}.png" and place != "data/tickets":  # there the names of just these images would count
+        entries += [f"{k}.png" for k in range(12, 16)]
     for split, own in {"train": entries[:4], "test": entries[4:]}.items():
         write(f"{place}/{split}.csv", [{"id": each, "intent": "refund"} for each in own])
         write(f"{place}/{split}.txt", own)
@@ -55,6 +57,53 @@ def test_a_list_with_the_paths_of_the_images_is_followed_and_named(entry: str, c
     write("data/meta/test.txt", [entry.format("cat/0"), entry.format("dog/1"), "sketches/cat/2.png"])
     assert images("data/photos")["test"] == [(0, "cat"), (1, "dog")]
     assert f"splits: {Path('data/meta/test.txt')}" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("place", ["data", "data/annotations"])
+@pytest.mark.parametrize("entry", ["pet_{}", "pet_{}.png", "{}.png"])
+@pytest.mark.parametrize("form", ["table", "lists"])
+def test_lists_with_the_names_of_nearly_all_images_are_followed(place, entry, form, capsys, monkeypatch) -> None:
+    monkeypatch.setattr("recipes.vision.pictures.rank_zero_info", print)
+    monkeypatch.setattr("recipes.vision.labels._SAMPLE", 4)
+    names = [entry.format(k) for k in range(12)]
+    for k, label in enumerate(LABELS):
+        write(f"data/photos/{label}/{Path(names[k]).stem}.png", image(k))
+    rows = [{"image_id": name, "split": "train" if k < 8 else "test"} for k, name in enumerate(names)]
+    files = {"splits.csv": rows} if form == "table" else {"train.txt": names[:8], "test.txt": names[8:]}
+    for file, content in files.items():
+        write(f"{place}/{file}", content)
+    assert images("data/photos")["test"] == list(enumerate(LABELS))[8:]
+    assert str(Path(place, min(files))) in capsys.readouterr().out.partition("splits: ")[2]
+    for k in range(12, 18):
+        write(f"data/photos/cat/more_{k}.png", image(k))
+    assert sizes(images("data/photos")) == [18, 0, 0]
+
+
+def test_a_flat_folder_takes_its_classes_from_tables_of_its_names() -> None:
+    rows = [{"image_id": f"ISIC_{k}", "dx": label} for k, label in enumerate(LABELS)]
+    for k in range(12):
+        write(f"ham/images/ISIC_{k}.png", image(k))
+    write("ham/train.csv", rows[:8])
+    write("ham/test.csv", rows[8:])
+    truth = list(enumerate(LABELS))
+    assert images("ham/images") == {"train": truth[:8], "val": [], "test": truth[8:]}
+    assert images("ham/images", labels="ham/train.csv")["train"] == truth[:8]
+
+
+def test_splits_with_the_names_of_the_images_are_not_skipped_for_their_form() -> None:
+    photos()
+    names = [f"{k}.png" for k in range(12)]
+    write("data/splits.json", json.dumps({"train": names[:8], "test": names[8:]}))
+    with pytest.raises(ValueError, match=r"splits\.json may have splits"):
+        images("data/photos")
+
+
+def test_names_that_several_images_have_divide_nothing() -> None:
+    for k, label in enumerate(LABELS):
+        write(f"data/photos/{label}/img_{k // 2}.png", image(k))
+    write("data/train.txt", [f"img_{k}.png" for k in range(4)])
+    write("data/test.txt", ["img_4.png", "img_5.png"])
+    assert sizes(images("data/photos")) == [12, 0, 0]
 
 
 @pytest.mark.parametrize(("name", "pattern"), [("data/test.txt", "test.txt"), ("far/away/test.txt", "far/*/*.txt")])
@@ -95,6 +144,27 @@ def test_validation_may_have_a_class_of_its_own_but_not_only_such() -> None:
     write("set/val.csv", [{"text": "t50", "label": "0"}, {"text": "t51", "label": "1"}])
     with pytest.raises(ValueError, match=r"--data\.classes"):
         LabeledTexts("set").preview(MODEL)
+
+
+def test_a_large_class_that_only_validation_has_needs_a_decision() -> None:
+    rows = [{"text": f"t{k}", "label": label} for k, label in enumerate([*LABELS, *["cat", "dogs"] * 4])]
+    for k, row in enumerate(rows):
+        write(f"set/{'train' if k < 12 else 'val'}/{row['label']}/{k}.png", image(k))
+    write("texts/train.csv", rows[:12])
+    write("texts/val.csv", rows[12:])
+    with pytest.raises(ValueError, match="'dogs', which training lacks"):
+        LabeledTexts("texts").preview(MODEL)
+    with pytest.raises(ValueError, match="'dogs', which training lacks") as refusal:
+        images("set")
+    assert sizes(images("set", **advised(refusal.value))) == [12, 8, 0]
+
+
+def test_named_and_numbered_classes_need_a_decision_however_many_they_are() -> None:
+    labels = ["negative", "neutral", "positive", "0", "1"] * 3
+    write("a.csv", [{"text": f"t{k}", "label": label} for k, label in enumerate(labels)])
+    with pytest.raises(ValueError, match="other rows number") as refusal:
+        LabeledTexts("a.csv").preview(MODEL)
+    assert "5 classes" in LabeledTexts("a.csv", **advised(refusal.value)).preview(MODEL)
 
 
 def test_advice_spells_out_any_number_of_classes() -> None:
@@ -165,6 +235,24 @@ def test_ids_addresses_repetitions_and_remarks_need_no_decision() -> None:
     rows = [{"instruction": f"Q{k}?", "output": "A", "text": f"Answer this. Q{k}? A", **more} for k in range(40)]
     write("a.jsonl", [rows[0] | {"remark": "Ask the manager about this."}, *rows[1:]])
     assert len(records("a.jsonl")) == 40
+
+
+def test_a_long_notice_needs_no_decision_but_stories_with_several_questions_do() -> None:
+    notice = "Creative Commons Attribution-ShareAlike 4.0 International Public License"
+    rows = [{"question": f"Q{k}?", "answer": "A"} for k in range(60)]
+    write("a.jsonl", [row | {"license": notice} for row in rows])
+    assert len(records("a.jsonl")) == 60
+    write("b.jsonl", [row | {"story": f"It was late on day {k // 4}. " * 4} for k, row in enumerate(rows)])
+    with pytest.raises(ValueError, match="story"):
+        records("b.jsonl")
+
+
+@pytest.mark.parametrize("tools", [[], [{"function": {"name": "count"}}]])
+def test_tools_among_the_options_of_the_template_are_those_of_the_row(tools: list) -> None:
+    options = {"enable_thinking": False, "tools": tools}
+    write("a.jsonl", [{"prompt": "Q?", "completion": "A", "chat_template_kwargs": options}])
+    (chat,) = records("a.jsonl")
+    assert (chat.tools, chat.options) == (tools or None, {"enable_thinking": False})
 
 
 def test_a_misspelled_part_of_a_prompt_is_refused() -> None:

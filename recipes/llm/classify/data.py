@@ -230,7 +230,7 @@ class LabeledTexts(TextData):
         given = None if self._given is None else spelled(self._given, counts)
         self.found = {*counts, *(given or ())}
         declared = self._as_declared()
-        of_rank = list(train), list(val), [], given, not self._documents
+        of_rank = list(train), dict(val), [], given, not self._documents
         ranks = [RankClasses(*rank) for rank in gather(self.trainer, of_rank)]
         are_free = trains and given is None and not declared and any(rank.has_cells for rank in ranks)
         are_distinct = len(counts) > max(20, counts.total() / 2)

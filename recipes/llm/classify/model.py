@@ -13,7 +13,6 @@ from torch.nn import functional
 
 from lightning_dopt import export
 from lightning_dopt.callbacks import LowRank
-from lightning_dopt.export import division
 from lightning_dopt.lowrank.saved import refuse_adapters
 from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.strategies import PipelineStrategy
@@ -93,7 +92,7 @@ class TextClassifier(Classifier):
         self.tokenization = self.without_weights(name)
         self.tokenizer = self.tokenization.tokenizer
         self._files = causal_lm.tokenizer_files(self.name)
-        self.history.mark = division.of_export(self.name)
+        self.history.start_from(self.name)
         self._about: dict[str, Any] | None = None
 
     @classmethod

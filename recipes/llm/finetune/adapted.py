@@ -8,7 +8,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from lightning_dopt.export import adapters, division
+from lightning_dopt.export import adapters
 from lightning_dopt.pretrained import causal_lm
 
 from ..._common.errors import InputError
@@ -27,7 +27,7 @@ class AdaptedLM(CausalLM):
     def __init__(self, name: str, *, base: str | None = None) -> None:
         self._folder = Path(name).expanduser()
         super().__init__(base or adapters.base_name(self._folder), samples=0)
-        self.history.mark = division.of_export(name)
+        self.history.start_from(name)
 
     @override
     def _tokenization(self, chat_template: str | None) -> Tokenization:

@@ -33,7 +33,7 @@ from ..._common.data_sharing import PAD, Shares, can_compare, gather, on_every_r
 from ..._common.data_weights import DataWeights, Reader
 from ..._common.errors import InputError
 from ..._common.history import BY_COUNT, FRACTION, DividedData
-from ..._common.resuming import another_run, compare
+from ..._common.resuming import allows_changes, another_run, compare
 from ..._common.splits import NO_TEST_SPLIT, split_of, split_of_path
 from ..._common.survey import Marks
 from ..._common.wording import listed, warn
@@ -704,10 +704,14 @@ class TextData(DividedData):
             return
         are_same_files = BY_COUNT not in state_dict and before == set(gather(trainer, self._fingerprint_by_count()))
         # The user can restore changed files, but not the package's example chats.
-        if not (are_same_files or self._may_be_of_update(state_dict) or self._paths == [str(EXAMPLE)]):
-            if changed:
-                raise another_run(trainer, f"other training examples on rank {changed[0]}")
-            self._require_same_sets(before, "examples")
+        if not (are_same_files or state_dict.get("other_rules") or self._paths == [str(EXAMPLE)]):
+            # An update may have read the same files differently, which only the user can tell.
+            module: Any = trainer.lightning_module
+            can_continue = BY_COUNT not in state_dict and not module.resume.is_finished
+            if not changed:
+                self._require_same_sets(before, "examples")
+            elif not (can_continue and allows_changes(trainer)):
+                raise another_run(trainer, f"other training examples on rank {changed[0]}", can_continue=can_continue)
         self._history.change_rows(f"{trainer.ckpt_path} was trained on different examples", are_same_files)
 
     def _fingerprint_by_count(self) -> str:

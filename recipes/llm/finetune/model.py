@@ -13,7 +13,6 @@ from typing_extensions import override
 
 from lightning_dopt import export
 from lightning_dopt.callbacks import LowRank
-from lightning_dopt.export import division
 from lightning_dopt.lightning import Callback, ModelParallelStrategy, pytorch  # type: ignore[attr-defined]
 from lightning_dopt.pretrained import causal_lm
 from lightning_dopt.strategies import PipelineStrategy
@@ -136,7 +135,7 @@ class CausalLM(WholeRun):
         self.model = self._load(attention, ignore_weights or ())
         if lora and not lora_targets:
             experts.name_unadapted(self.model)
-        self.history.mark = division.of_export(self.name)
+        self.history.start_from(self.name)
         self.max_context = self.tokenization.max_context
         self._files = pretrained.processor_files(self.name, self.model.config) + causal_lm.tokenizer_files(self.name)
         config = self.model.config.get_text_config()

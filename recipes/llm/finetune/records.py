@@ -78,6 +78,8 @@ _PASSAGES = ("context", "contexts", "passage", "passages", "paragraph", "article
 _WORDS = re.compile(r"[^\W\d_]\W*\s|[^\0-\u0dff]")
 """Is found in a text, also in a script without spaces, but not in an id, a date or an address."""
 _LONGEST_NAME = 60
+_MOST_NOTICES = 5
+"""More long texts than these, each in several rows, are passages with several questions."""
 _MOST_NAMES = 1000
 _TWO_ANSWERS = "have different answers in"
 _UNUSED_TEXT = "have an unused text in"
@@ -317,14 +319,16 @@ class _Unused:
     rows: int = 0
     texts: int = 0
     """The rows in which it may be an input."""
-    names: set[str] = field(default_factory=set)
+    hashes: set[int] = field(default_factory=set)
 
     def is_free(self, text: str) -> bool:
-        """Check for words that are not the name of a category, which is short and recurs."""
-        if text in self.names or not _WORDS.search(text):
+        """Check for words that are not the name of a category or a notice such as a license, which recur."""
+        if hash(text) in self.hashes:
+            return len(text) > _LONGEST_NAME and len(self.hashes) > _MOST_NOTICES
+        if not _WORDS.search(text):
             return False
-        if len(text) <= _LONGEST_NAME and len(self.names) < _MOST_NAMES:
-            self.names.add(text)
+        if len(self.hashes) < _MOST_NAMES:
+            self.hashes.add(hash(text))
         return True
 
 
@@ -375,17 +379,19 @@ def _whole_chat(cells: _Cells, messages: list[Message]) -> Chat:
         messages.insert(0, {"role": "system", "content": as_text(cells.take(system), repr(system))})
     tools = cells.first(_TOOLS)
     listed = as_list(cells.take(tools), tools) if tools else []
-    return Chat(messages, listed or None, _options(cells.take(_OPTIONS)))
+    options = _options(cells.take(_OPTIONS))
+    among_options = options.pop("tools", [])
+    return Chat(messages, listed or as_list(among_options, "tools") or None, options or None)
 
 
-def _options(cell: Any) -> dict[str, Any] | None:
+def _options(cell: Any) -> dict[str, Any]:
     """Return the options of the template, without the nulls by which a table gives all rows the same keys."""
     if cell is None:
-        return None
+        return {}
     (options,) = as_list([cell], _OPTIONS)
     if not isinstance(options, dict):
         raise RefusalError(f"{_OPTIONS!r} must be an object, or one written as JSON, not {str(cell)[:60]!r}")
-    return {key: value for key, value in options.items() if value is not None} or None
+    return {key: value for key, value in options.items() if value is not None}
 
 
 def _context(messages: list[Message]) -> list[Message]:
