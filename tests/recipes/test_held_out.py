@@ -164,14 +164,15 @@ def test_a_run_that_began_by_count_never_scores_what_it_has_trained_on(kind: str
 @pytest.mark.parametrize("kind", ["texts", "images"])
 def test_an_export_of_a_run_that_counted_is_tested_on_what_it_has_held_out(kind: str) -> None:
     save_bert()
+    numbers = range(120, 200) if kind == "images" else range(280, 360)  # more than a fifth lies below the threshold
 
     def tested(checkpoint: str) -> int:
         export_checkpoint(checkpoint, "model", overwrite=True)
-        data = data_of(kind, "set", range(120, 200), val_fraction=0.2)
+        data = data_of(kind, "set", numbers, val_fraction=0.2)
         trainer("auto", 1).test(Finetune("local-dir:model") if kind == "images" else TextClassifier("model"), data)
         return len(data.splits["test"] if kind == "images" else data.test)
 
-    data = data_of(kind, "set", range(120, 200), val_fraction=0.2)
+    data = data_of(kind, "set", numbers, val_fraction=0.2)
     fit(data, 1)
     by_threshold = len(rows_of(data)[1])
     assert tested("run/last.ckpt") == by_threshold
