@@ -82,7 +82,7 @@ def test_splits_and_classes_of_folders(files: str, read: str, warning: str, caps
         ("train/1 eval/2", "no images in subfolders of classes"),
         ("train_images/1 test_images/2", "with a class in a table (--data.labels)"),
         ("train/Cat/1 train/Dog/2 val/cat/3", "a class is spelled 'Cat' and 'cat'"),
-        ("train/a/images/1 train/b/images/2 val/images/3", "validation has the classes 'images', and none"),
+        ("train/a/images/1 train/b/images/2 val/images/3", "'images', which training lacks"),
     ],
 )
 def test_folders_that_are_no_classes_are_refused(files: str, said: str) -> None:
