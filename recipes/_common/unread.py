@@ -91,10 +91,11 @@ class Paths:
         return sum(_as_path(entry) in self._distinctive for entry in entries) > _NEARLY_ALL * len(entries)
 
     def naming_all(self, lists: Mapping[Path, Collection[str]]) -> set[Path]:
-        """Return the lists of such names, if together they have nearly all files."""
+        """Return the lists of such names, if together they have nearly all files, or only list what is held out."""
         own = {file for file in lists if self.are_names(lists[file])}
         named = {self._distinctive.get(_as_path(entry)) for file in own for entry in lists[file]} - {None}
-        return own if len(named) > _NEARLY_ALL * len(self._files) else set()
+        only_hold_out = all(split_of_list(file) in ("val", "test") for file in own)
+        return own if only_hold_out or len(named) > _NEARLY_ALL * len(self._files) else set()
 
 
 def _as_path(entry: str) -> str:

@@ -79,6 +79,13 @@ def test_lists_with_the_names_of_nearly_all_images_are_followed(place, entry, fo
     assert sizes(images("data/photos")) == [18, 0, 0]
 
 
+def test_a_lone_list_with_the_names_of_test_images_is_followed() -> None:
+    for k, label in enumerate(LABELS):
+        write(f"data/photos/{label}/pet_{k}.png", image(k))
+    write("data/test.txt", [f"pet_{k}.png" for k in range(8, 12)])
+    assert images("data/photos")["test"] == list(enumerate(LABELS))[8:]
+
+
 def test_a_flat_folder_takes_its_classes_from_tables_of_its_names() -> None:
     rows = [{"image_id": f"ISIC_{k}", "dx": label} for k, label in enumerate(LABELS)]
     for k in range(12):
