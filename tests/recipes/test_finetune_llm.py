@@ -177,7 +177,7 @@ def test_sigterm_saves_and_the_same_run_continues_bit_for_bit(strategy, kind, lo
 
     whole = on_ranks(stopped)
     for (prompts, weights), (rest, resumed) in zip(whole, on_ranks(lambda rank: run("stopped")), strict=True):
-        assert 18 < len(rest) < 36 == len(prompts)
+        assert 19 < len(rest) < 38 == len(prompts)
         assert rest == prompts[-len(rest) :]
         assert torch.equal(resumed, weights)
 

@@ -19,7 +19,7 @@ Modules, by their job:
 * **Before training**, ``start`` makes the weights equal. ``checks``, ``facts``, ``inputs`` and ``outer_momentum`` refuse and warn.
 * **A step** is run by ``driver``, on a ``loop`` with its ``optimizers``. ``step_hooks`` finds the steps of other code, and
   ``two_passes`` repeats a batch. ``_private_ddp`` and ``_private_dynamo`` stand in for DDP's wrapper.
-* **Learning rates** follow the share of a run that is done, by ``schedules`` and ``step_schedulers``.
+* **Learning rates** follow the share of a run that is done, by ``schedules``, ``step_schedulers`` and ``lengths``.
 * **Changes by the user's code** are followed by ``written`` and ``weight_copies``. ``safety_net`` and ``user_collectives`` warn of
   those that no plan can follow.
 * **Ranks agree** between steps by ``flags``, and on rank 0's clock by ``time_limits``.
