@@ -36,8 +36,10 @@ STALL = 60.0
 SLOW_UPLOAD = 16 << 10
 """Bytes per second that an upload to a bucket is expected to reach, until a slower one has shown otherwise."""
 _NEVER = timedelta(days=365)  # obstore has no value that turns a timeout off
-_REFUSED = re.compile(r"status code: (?!408|409|412|425|429|499)4\d\d(?!.*<Code>RequestTimeout<)", re.DOTALL)
-"""How ``obstore`` reports an answer from 400 to 499, except those that mean "try again"."""
+_REFUSED = re.compile(
+    r"AccessDenied|status code: (?!408|409|412|425|429|499)4\d\d(?!.*<Code>RequestTimeout<)", re.DOTALL
+)
+"""How ``obstore`` reports an answer from 400 to 499, except those that mean "try again". A denied deletion has status 200."""
 _REDIRECTED = re.compile(r"performing \w+ (https?://\S+) .*(redirect without LOCATION|LocationConstraint)", re.DOTALL)
 """How it reports S3's answers for a bucket in another region, with the address of the request."""
 _EXIT_SECONDS = 2.0

@@ -14,6 +14,7 @@ from lightning_dopt.comm.simulated import SimulatedWorld
 from lightning_dopt.engine import build, outer_step, replica_step, rounded
 from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.engine.simulate import Simulation
+from lightning_dopt.migrations.engines import _with_own_progress
 from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.privacy.audit.neighbor import Neighbor
 from lightning_dopt.topology import RoundRobin
@@ -131,7 +132,9 @@ def test_devices_take_their_part_of_a_state_in_which_each_has_all_tensors():
     undivided = on_machines(plan, 1).run(6)
     for rank, engine in enumerate(resumed.engines):
         engine.forget_weights(SHAPES)
-        engine.replica_step.load_state_dict(copy.deepcopy(undivided.engines[rank // 2].replica_step.state_dict()))
+        key = engine.replica_step.key
+        stored = {key: copy.deepcopy(undivided.engines[rank // 2].replica_step.state_dict())}
+        engine.replica_step.load_state_dict(_with_own_progress(stored, engine)[key])
     torch.testing.assert_close(weights_of(resumed.run(6)), weights_of(whole.run(6)), rtol=0, atol=1e-5)
 
 

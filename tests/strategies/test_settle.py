@@ -14,6 +14,7 @@ from lightning_dopt import plans, strategies
 from lightning_dopt._utils.identity import identity
 from lightning_dopt.checkpoints.format import FORMAT, stamp
 from lightning_dopt.lightning import StrategyRegistry
+from lightning_dopt.migrations.plans import without_removed_options
 from lightning_dopt.strategies.base.machines import Machines, crosses_by_gloo
 from lightning_dopt.strategies.base.replicas import Replicas
 from lightning_dopt.strategies.base.settle import Facts, Given, Stored, obstacle, settle
@@ -64,14 +65,15 @@ def test_each_name_runs_the_plan_of_the_release_in_the_trainer_and_in_other_loop
     for (nodes, devices), clip in itertools.product(settled.LAYOUTS, settled.CLIPS):
         for given in (given_by(StrategyRegistry.get(name)), replicas.given(plans.published()[name]())):
             plan = settle(given, facts(nodes, devices, clip))
-            assert as_of_0_6(plan) == released(settled.FILE_OF_0_6)[f"{name} {nodes} {devices} {clip}"]
+            expected = released(settled.FILE_OF_0_6)[f"{name} {nodes} {devices} {clip}"]
+            assert as_of_0_6(plan) == without_removed_options(expected)
 
 
 def test_each_name_runs_the_plan_of_the_newest_release():
     for key, plan in released(settled.FILE_OF_0_8).items():
         name, nodes, devices, clip = key.split()
         run = facts(int(nodes), int(devices), None if clip == "None" else float(clip))
-        assert identity(settle(given_by(StrategyRegistry.get(name)), run)) == plan, key
+        assert identity(settle(given_by(StrategyRegistry.get(name)), run)) == without_removed_options(plan), key
 
 
 @pytest.mark.parametrize("name", settled.NEW_IN_0_7)

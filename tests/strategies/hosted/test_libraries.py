@@ -61,7 +61,7 @@ def test_a_leak_is_judged_only_once_the_own_validation_samples_are_known(validat
     own = Observations(report, trained=frozenset(range(4)), validates=validates, has_validated=validation is not None)
     judge = Judge(0)
     judge.judge(own, {1: Report("b", validation=frozenset(range(8)))})
-    assert bool(judge.verdict.leak) == leaks
+    assert bool(judge.verdict.leaked) == leaks
 
 
 def test_the_closing_line_claims_nothing_unseen_and_does_not_pass_dropped_changes():
