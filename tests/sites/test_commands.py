@@ -85,7 +85,7 @@ def test_a_recipe_takes_an_address_continues_at_another_site_and_exports(recipe,
     for package in ("timm",) if recipe == "vision" else ("transformers", "peft"):
         pytest.importorskip(package)
     if recipe == "vision":
-        tasks._write_pictures(tmp_path / "data")
+        tasks.write_pictures(tmp_path / "data")
         words = ["vision/finetune", "--model.name=resnet10t", "--model.pretrained=false", "--model.image_size=32"]
         words += ['--model.model_args={"channels": [4, 4, 4, 4], "stem_width": 4}', "--data.num_workers=0"]
         words += [f"--data.path={tmp_path}/data", "--data.batch_size=4"]
