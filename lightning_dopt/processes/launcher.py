@@ -133,7 +133,7 @@ def joined() -> None:
             progress.stage = "training"
     if (own := folder()) is not None:
         (own / "joined").touch()
-        (own / f"admitted-{progress.fits}").write_text(os.environ.get(STARTED, ""))
+        (own / f"admitted-{progress.fits}").write_text(os.environ.get(STARTED, ""), encoding="utf-8")
 
 
 def restarts_admitted_fit() -> bool:
@@ -143,7 +143,7 @@ def restarts_admitted_fit() -> bool:
 
 def _has_mark(name: str, content: str | None = "") -> bool:
     own = folder()
-    return own is not None and (own / name).exists() and (own / name).read_text() == content
+    return own is not None and (own / name).exists() and (own / name).read_text(encoding="utf-8") == content
 
 
 def mark_first_steps(have_ended: bool) -> None:

@@ -32,7 +32,6 @@ def lacks_encoding(node):
     return (name, len(node.args)) in (("read_text", 0), ("write_text", 1))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("package", ["lightning_dopt", "lightning_dopt_command", "recipes"])
 def test_every_text_file_has_a_named_encoding(package):
     found = [
