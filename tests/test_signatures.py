@@ -34,4 +34,4 @@ def test_attach(plan, evaluate):
     for options in ({}, shown):
         model = torch.nn.Linear(2, 2)
         with dopt.attach(model, torch.optim.SGD(model.parameters(), 0.1), plan, **options) as run:
-            assert run.consensus.evaluate == evaluate
+            assert run.replica.mean.evaluate == evaluate

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from typing import Any
 
 from torch import Tensor
@@ -195,8 +195,9 @@ class LocalLearning(Callback):
         """The state of the heads of this replica; a checkpoint's ``state_dict`` is that of the consensus model."""
         assert self.blocks is not None
         strategy = trainer.strategy
-        consensus = strategy.consensus if isinstance(strategy, ReplicaStrategy) else None
-        with consensus.own() if consensus is not None else nullcontext():
+        if not isinstance(strategy, ReplicaStrategy) or strategy.engine is None:
+            return self.blocks.heads.saved()
+        with strategy.replica.mean.own():
             return self.blocks.heads.saved()
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:

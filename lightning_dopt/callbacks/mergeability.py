@@ -53,11 +53,11 @@ class Mergeability(Callback):
         strategy = trainer.strategy
         if trainer.sanity_checking or not isinstance(strategy, ReplicaStrategy):
             return
-        if not strategy.fitting or strategy.consensus is None:
+        if not strategy.fitting:
             return
-        with strategy.consensus.own():
+        with strategy.replica.mean.own():
             local = measured(trainer, pl_module, self.metric, self.batches, "Mergeability")
-            with strategy.consensus.model():
+            with strategy.replica.mean.model():
                 merged = measured(trainer, pl_module, self.metric, self.batches, "Mergeability")
         for name, value in (("local", local), ("merged", merged), ("gain", local - merged)):
             pl_module.log(f"merge/{name}/{self.metric}", value, sync_dist=True)

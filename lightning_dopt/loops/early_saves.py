@@ -72,7 +72,7 @@ class EarlySaves:
             return
         if not _is_first_of_machine():
             return
-        with rank_store.warns_on_error("this replica cannot be saved"), run.consensus.own():
+        with rank_store.warns_on_error("this replica cannot be saved"), run.replica.mean.own():
             path = run.save_alone(f"interrupted-rank{run.global_rank}")
             if path:
                 say(f"[rank {run.global_rank}] has saved its replica of step {run.step} as {path}")

@@ -21,15 +21,16 @@ from lightning_dopt._utils.patch import patched
 from lightning_dopt.comm import single
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private, fabric
-from lightning_dopt.loops import calls, order
+from lightning_dopt.loops import order
 from lightning_dopt.loops.run import Run
 from lightning_dopt.loops.site import SiteRun
-from lightning_dopt.loops.startup import is_relayed, is_site
+from lightning_dopt.loops.startup import before_the_run, is_relayed, is_site
 from lightning_dopt.plan import Plan
 from lightning_dopt.processes import devices, hosted_nodes, rendezvous
 from lightning_dopt.strategies import METHODS
 from lightning_dopt.strategies.base import checks, ddp_options, machines, start
 from lightning_dopt.strategies.base.optimizers import parameters_of
+from lightning_dopt.strategies.base.places import Place
 from lightning_dopt.strategies.machine.loaders import SiteLoaders
 
 
@@ -114,7 +115,7 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
     @override
     def setup_module(self, module: nn.Module) -> Any:
         """Give all ranks the weights of rank 0. The module is not wrapped."""
-        with calls.before_the_run("fabric.setup()"):
+        with before_the_run("fabric.setup()"):
             checks.refuse_unequal_ranks("", module, {})
             start.share_start(module)
         others = [each for each in self._modules if each is not module]
@@ -214,7 +215,7 @@ class FabricStrategy(fabric.strategies.DDPStrategy):
             with patched(self.checkpoint_io, load_checkpoint=lambda *_, **__: saved):
                 rest.update(load())
 
-        self.run.agree("fabric.load()")
+        self.run.agree(Place.RESUME, "fabric.load()")
         resumes = self._has_optimizer_of_run(state)
         self.run.read(path, restore, resumes, **options)
         if resumes:

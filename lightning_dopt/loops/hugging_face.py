@@ -24,11 +24,11 @@ from lightning_dopt._utils.patch import patch, patched
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.export import causal_lm
 from lightning_dopt.lightning import rank_zero_info, rank_zero_warn, sized_len
-from lightning_dopt.loops import calls, trainer_folders
+from lightning_dopt.loops import trainer_folders
 from lightning_dopt.loops.local_gathers import with_local_gathers
 from lightning_dopt.loops.loop import advance, counts_steps
 from lightning_dopt.loops.run import Run
-from lightning_dopt.loops.startup import is_relayed
+from lightning_dopt.loops.startup import before_the_run, is_relayed
 from lightning_dopt.loops.trainer_epochs import TrainerEpochs
 from lightning_dopt.loops.trainer_folders import FILE
 from lightning_dopt.loops.trainer_metrics import SharedEvaluations
@@ -130,7 +130,7 @@ class AttachedTrainer:
         settings = self.trainer.args
         folder = Path(settings.output_dir)
         self._disks = disks = trainer_folders.disks_of(settings.process_index, settings.world_size)
-        with calls.before_the_run("trainer.train()"):
+        with before_the_run("trainer.train()"):
             settings.save_on_each_node = trainer_folders.is_first_on_disk(disks, folder)
         self._checkpoint = None
         self._saved_step = None
@@ -146,7 +146,7 @@ class AttachedTrainer:
         """Whether a gather would wait for the link. Within one machine it would not, and evaluations gather anyway."""
         if trainer is not self.trainer or not self._training:
             return False
-        return self.run.link.has_fixed_ranks and not self.run.consensus.shown
+        return self.run.link.has_fixed_ranks and not self.run.replica.mean.shown
 
     def _load(self, load: Callable[..., None], folder: str, *args: Any, **options: Any) -> None:
         with _kept_types(self.trainer.model):

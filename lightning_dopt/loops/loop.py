@@ -3,19 +3,29 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.loops.updates import Updates
 from lightning_dopt.strategies.base.facts import facts_of
+from lightning_dopt.strategies.base.places import Place
 from lightning_dopt.strategies.base.schedules import out_of_order
 from lightning_dopt.strategies.machine.constants import EXPORT
 from lightning_dopt_command.store.calendar import AT_LIMIT, ON_REQUEST, Calendar, LoopReport
+
+_CALLS = {
+    Place.VALIDATION: "run.mean_model()",
+    Place.SAVE: "run.save()",
+    Place.RESUME: "run.resume()",
+    Place.END: "run.finish()",
+}
 
 
 class Epochs(Protocol):
@@ -52,6 +62,42 @@ class UserLoop:
     epochs: Epochs | None = None
     describe: Callable[[], dict[str, Any] | None] = lambda: None
     """Returns the description of the model for ``dopt export``."""
+    _calls: dict[Place, str] = field(default_factory=_CALLS.copy)
+    updates: Updates = field(default_factory=Updates)
+    shows_frozen: bool = False
+    """Whether a step has begun since the start or the resume."""
+    _is_beginning_step: bool = False
+
+    @property
+    def is_last_step(self) -> bool:
+        """Whether a loop that follows :attr:`step` has nothing left to train."""
+        return self.stopped or self.step >= self.total
+
+    @contextmanager
+    def beginning_step(self) -> Iterator[bool]:
+        """Within the block, a step begins. Yield whether it is the first since the start or the resume."""
+        is_first = not self.shows_frozen
+        self.shows_frozen = self._is_beginning_step = True
+        try:
+            yield is_first
+        finally:
+            self._is_beginning_step = False
+
+    def weights_in_use(self) -> set[Tensor]:
+        """Return the weights of the latest updates."""
+        return self.updates.weights(self.step, self._is_beginning_step)
+
+    def loadable_tensors(self) -> list[Tensor]:
+        """Return the parameters. Buffers may have seen a batch by the time that the first step is noticed."""
+        return list(self.module.parameters())
+
+    def name_call(self, place: Place, call: str) -> None:
+        """Note the call with which the user's code reaches a place from now on."""
+        self._calls[place] = call
+
+    def call_at(self, place: Place) -> str:
+        """Return the user's call at a place."""
+        return self._calls.get(place, "")
 
     def ends(self) -> tuple[float, float]:
         """Return the last step, as the limit and as the estimate."""

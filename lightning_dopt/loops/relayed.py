@@ -13,8 +13,8 @@ from typing_extensions import override
 from lightning_dopt.checkpoints import rank_store, tensors
 from lightning_dopt.comm import plain, relayed
 from lightning_dopt.lightning import SIGTERMException, rank_zero_info, rank_zero_warn
-from lightning_dopt.loops import calls
 from lightning_dopt.loops.run import Run
+from lightning_dopt.loops.startup import before_the_run
 from lightning_dopt.processes import hosted_nodes, launcher, pauses
 from lightning_dopt.strategies.base.checks import refuse_hosted_run
 from lightning_dopt.strategies.machine import comparison
@@ -43,7 +43,7 @@ class RelayedRun(Run):
         self._reading = readings.Reading("", secrets.token_hex(4), device=devices_in_words(self.device, local_size))
         self._began = self._reported = time.monotonic()
         super()._connect()
-        with calls.before_the_run("attach"):
+        with before_the_run("attach"):
             comparison.refuse_unequal_machines(self.loop.module, self.loop.optimizers, {}, plain.all_gather)
         launcher.joined()
 
@@ -95,7 +95,7 @@ class RelayedRun(Run):
     def finish(self) -> None:
         if self.finished:
             return
-        if self._has_stepped and self.save_at_signal is not None and not self.consensus.shown:
+        if self._has_stepped and self.save_at_signal is not None and not self.replica.mean.shown:
             self.save_at_signal()  # for a restart in a later run of the same script
         self._finish_as(readings.FINISHED)
 

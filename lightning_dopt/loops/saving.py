@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
+from lightning_dopt._utils.names import plain_name
 from lightning_dopt._utils.patch import ignore
 from lightning_dopt.checkpoints import replica_files, rng, whole_files
 from lightning_dopt.checkpoints.replica_files import KEY
@@ -45,7 +46,12 @@ class LoadedCheckpoint(NamedTuple):
 def weights_and_optimizers(run: RunState) -> State:
     """Return views of the present weights and of the optimizers' states."""
     optimizers = [optimizer.state_dict() for optimizer in run.optimizers]
-    return {**run.weights.state_dict(run.left_out), "optimizer_states": optimizers}
+    left_out = run.left_out
+    if left_out:
+        # The loop may have thawed weights that it could leave out at first.
+        trained = run.replica.ever_trained(run.weights.model)
+        left_out = frozenset(name for name in left_out if plain_name(name) not in trained)
+    return {**run.weights.state_dict(left_out), "optimizer_states": optimizers}
 
 
 def _load_weights_and_optimizers(run: RunState, state: State) -> None:
@@ -71,17 +77,15 @@ def load_contents(run: RunState, path: Any, objects: State, state: State) -> Non
 
 
 def replica_state(run: RunState) -> State:
-    """Return views of all that this rank needs to continue exactly. Pending messages must have been waited for."""
+    """Return views of all that this rank needs to continue exactly."""
     scaler_state = None
     if run.driver.scaler:
         scaler_state = run.driver.scaler.state_dict()
     return {
+        **run.replica.state_dict(),
         **weights_and_optimizers(run),
-        "engine": run.engine.state_dict(),
-        "unstepped": run.driver.left_out,
         "scaler": scaler_state,
         "rng": rng.rng_state(),
-        "copies": run.driver.copies.state_dict(),
         "step": run.step,
     }
 
@@ -89,14 +93,12 @@ def replica_state(run: RunState) -> State:
 def load_replica_state(run: RunState, state: State) -> None:
     """Load the result of :func:`replica_state`."""
     _load_weights_and_optimizers(run, state)
-    run.engine.load_state_dict(state["engine"])
-    run.driver.copies.load_state_dict(state.get("copies", []))
+    run.loop.step = state.get("step", state["engine"]["step"])
+    run.replica.load_state_dict(state)
+    run.replica.begin_again()
     if run.driver.scaler and state["scaler"]:
         run.driver.scaler.load_state_dict(state["scaler"])
     rng.set_rng_state(state["rng"])
-    run.driver.writes.begin_again()
-    run.driver.unstepped.remember()
-    run.loop.step = state.get("step", run.engine.step)
 
 
 # ---------------------------------------------------------------------- files
@@ -122,9 +124,9 @@ def write(run: RunState, path: Any, state: Callable[[], State], own_state: Calla
         own_state: Returns the further state of this rank.
     """
     mean = state()
-    main = run.store.contents(mean, changing=run.consensus.swapped)
+    main = run.store.contents(mean, changing=run.replica.mean.swapped)
     # States are views of the module's weights, so this rank's file is written while its replica is swapped back in.
-    with run.consensus.own():
+    with run.replica.mean.own():
         own = {**state(), KEY: own_state()}
         save = run.store.write(path, run.step, own, main=main, unfinished=True)
 

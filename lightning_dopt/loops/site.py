@@ -17,18 +17,18 @@ from typing_extensions import override
 
 from lightning_dopt import plans
 from lightning_dopt._utils.part import as_part
+from lightning_dopt._utils.patch import patched
 from lightning_dopt._utils.random import key
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.loops import order
-from lightning_dopt.loops.mean_model import MeanModel
 from lightning_dopt.loops.run import Run
 from lightning_dopt.loops.same_batches import SameBatches
 from lightning_dopt.loops.saving import State
 from lightning_dopt.loops.startup import between_machines, is_address
 from lightning_dopt.loops.trainer_metrics import SharedEvaluations
 from lightning_dopt.plan import Plan, Sync
-from lightning_dopt.processes import failure, launcher
+from lightning_dopt.processes import launcher
 from lightning_dopt.sites.layout import check_plan
 from lightning_dopt.sites.options import SiteOptions
 from lightning_dopt.strategies.hosted.link import BetweenMachines
@@ -60,6 +60,7 @@ class SiteRun(Run):
     _loop_counts_samples = False
     """Whether the loop calls :meth:`count`."""
     _has_checked_loop = False
+    _shows_shared_model = False
     _forward_samples = 0
     """The samples of the forward passes in this step."""
 
@@ -91,10 +92,6 @@ class SiteRun(Run):
         return Plan([])
 
     @override
-    def _make_mean_model(self) -> MeanModel:
-        return _ModelOfSites(self, self._evaluate)
-
-    @override
     def _enter(self) -> None:
         self.driver.never_warn()
         leader = Leader(self.timeout, lambda: self._signal.noted)
@@ -119,7 +116,7 @@ class SiteRun(Run):
         return BetweenMachines(self.plan, self.url, self.rounds)
 
     def _lead(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        with failure.answers("round between machines", self.global_rank, self.engine.step, self.watch):
+        with self._name_failed_rank("round between machines"):
             return self.rounds.leader.run(make)
 
     @contextmanager
@@ -230,7 +227,7 @@ class SiteRun(Run):
 
     def _before_forward(self, args: Any, options: Any) -> None:
         self._begin_training()
-        if not self._mean.is_shown:
+        if not self._shows_mean:
             self.rounds.unstepped.weights.compare()
             self._forward_samples += length_of([*args, options]) or 1
             self._same_batches.before_forward([*args, options])
@@ -292,6 +289,29 @@ class SiteRun(Run):
         super()._replace_optimizer(position, optimizer)
         self.rounds.follow_optimizers()
 
+    # ------------------------------------------------------------------ the shared model, in place of a mean
+
+    @property
+    @override
+    def _shows_mean(self) -> bool:
+        return self._shows_shared_model
+
+    @override
+    @contextmanager
+    def _swapped(self, validates: bool) -> Iterator[None]:
+        rounds = self.rounds
+        rounds.writes.compare()
+        if validates:
+            rounds.before_validation()
+            rounds.note_validated_model()
+        elif not rounds.module_is_as_validated:
+            rounds.show()
+        try:
+            with patched(self, _shows_shared_model=True):
+                yield
+        finally:
+            rounds.after_validation()
+
     # ------------------------------------------------------------------ end
 
     @override
@@ -319,38 +339,6 @@ class SiteRun(Run):
 
 
 Run._site_class = SiteRun
-
-
-class _ModelOfSites(MeanModel):
-    """Shows the model that all sites share, in place of a mean."""
-
-    _run: SiteRun
-    _shown = False
-
-    @property
-    @override
-    def is_shown(self) -> bool:
-        return self._shown
-
-    @override
-    def show(self, validates: bool) -> None:
-        rounds = self._run.rounds
-        rounds.writes.compare()
-        if validates:
-            rounds.before_validation()
-            rounds.note_validated_model()
-        elif not rounds.module_is_as_validated:
-            rounds.show()
-        self._shown = True
-
-    @override
-    def hide(self) -> None:
-        self._shown = False
-        self._run.rounds.after_validation()
-
-    @override
-    def complete(self) -> None:
-        """Do nothing: the rounds have completed themselves at the last step."""
 
 
 def _world_size() -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from typing import Any
 
@@ -15,6 +16,7 @@ from torch.optim import Optimizer
 from lightning_dopt import plans
 from lightning_dopt._utils.part import as_part
 from lightning_dopt.comm import groups, relayed, single
+from lightning_dopt.comm.reminder import waiting_for
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.processes import failure, launcher, rendezvous
@@ -130,3 +132,11 @@ def _backend(device: torch.device, place: rendezvous.Place | None, plan: Plan) -
     if device.type == "cuda":
         return groups.fastest_backend(device)
     return "gloo"
+
+
+def before_the_run(call: str) -> AbstractContextManager[None]:
+    """Within the block, say now and then that this rank waits for the others. From the start of a run, its watch does that."""
+    if not dist.is_initialized() or dist.get_world_size() == 1:
+        return nullcontext()
+    rank = dist.get_rank()
+    return waiting_for(rank, f"{rendezvous.named([], rank, dist.get_world_size())} in {call}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -11,13 +12,11 @@ from lightning_dopt.checkpoints.rank_store import RankStore
 from lightning_dopt.checkpoints.whole_files import WholeFiles
 from lightning_dopt.comm import Ledger, ProcessGroupWorld, plain
 from lightning_dopt.engine import Engine
-from lightning_dopt.loops.loop import UserLoop
 from lightning_dopt.loops.steps import Steps
 from lightning_dopt.loops.weights import TrainedWeights
 from lightning_dopt.plan import Plan
 from lightning_dopt.processes import failure
 from lightning_dopt.processes.watch import Watch
-from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.link import BetweenRanks, LinkRounds
 
 
@@ -25,9 +24,7 @@ class RunState(Steps):
     """One rank's replica, its connection to the other ranks, and its place in the run."""
 
     weights: TrainedWeights
-    loop: UserLoop
     device: torch.device
-    consensus: ConsensusModel
 
     global_rank: int
     node_rank: int
@@ -77,11 +74,14 @@ class RunState(Steps):
     @property
     def has_ended(self) -> bool:
         """Whether a loop that follows :attr:`step` has nothing left to train."""
-        return self.finished or self.loop.stopped or self.step >= self.loop.total
+        return self.finished or self.loop.is_last_step
 
     def gather(self, value: Any, where: str = "agreement of all ranks") -> dict[int, Any]:
         """Return plain data of all ranks, by rank. A rank that waits for long says ``where``."""
         if self._collectives is not None:
             self._collectives.ignore_step()
-        with failure.answers(where, self.global_rank, self.engine.step, self.watch):
+        with self._name_failed_rank(where):
             return dict(enumerate(plain.all_gather(value)))
+
+    def _name_failed_rank(self, where: str) -> AbstractContextManager[None]:
+        return failure.answers(where, self.global_rank, self.engine.step, self.watch)

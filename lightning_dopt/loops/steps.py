@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -14,8 +15,10 @@ from typing_extensions import override
 
 from lightning_dopt._utils.patch import ignore, patch
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.loops.loop import UserLoop
 from lightning_dopt.strategies.base.driver import LoopDriver, not_compiled
 from lightning_dopt.strategies.base.optimizers import parameters_of
+from lightning_dopt.strategies.base.replica import Replica
 from lightning_dopt.strategies.base.step_hooks import StepHooks
 from lightning_dopt.strategies.base.user_collectives import UserCollectives
 
@@ -31,6 +34,8 @@ class Steps(StepHooks):
         model: The module that the loop calls.
     """
 
+    loop: UserLoop
+    replica: Replica
     _collectives: UserCollectives | None = None
     _may_clip_first = False
     """Whether the loop may clip each rank's own gradients: its author has asked for no sync of them."""
@@ -54,11 +59,14 @@ class Steps(StepHooks):
         """Whether the sync turns gradients into updates, so that clipping must come before it."""
         self._needs_forward = False
         """Whether the plan acts before the forward pass."""
-        self._install_hooks()
+        self._gradient_hooks = self._hooks.enter_context(ExitStack())
+        self._follow_engine()
 
-    def _install_hooks(self) -> None:
+    def _follow_engine(self) -> None:
+        """Watch the gradients of the weights that the plan has now."""
         driver = self.driver
-        hooks = self._hooks
+        hooks = self._gradient_hooks
+        hooks.close()
         if not driver.idle:
             for position, names in enumerate(driver.index.groups):
                 record = partial(self._on_gradient, position)
@@ -108,7 +116,20 @@ class Steps(StepHooks):
     def _with_sync(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
         self._begin_step()
         self._synced.add(self.driver.position(optimizer))
-        return partial(self.driver.uncompiled, self.driver.wrap(closure, optimizer))
+        return partial(self.driver.uncompiled, self._then_sync, closure, optimizer)
+
+    def _then_sync(self, backward: Callable[[], Any], optimizer: Optimizer) -> Any:
+        """Complete the gradients of an optimizer, with those of weights that were thawed since the plan last followed them."""
+        result = self.driver.wrap(backward, optimizer)()
+        if backward is not ignore:
+            self._note_update(optimizer)
+        self.replica.freezing.look()
+        if not self.driver.idle:
+            self.replica.average_strays()
+        return result
+
+    def _note_update(self, optimizer: Optimizer) -> None:
+        self.loop.updates.note(optimizer, self.loop.step, self.driver.index.trainable.values())
 
     def _on_gradient(self, position: int, parameter: Any) -> None:
         if not self._in_step:
@@ -154,12 +175,14 @@ class Steps(StepHooks):
         has_missed_forward = self._needs_forward and not self._begun and backward is None
         if has_missed_forward and not self._may_begin_late and self.driver.is_clock(optimizer):
             raise RefusalError("attach: the model was not called in training mode; begin steps with run.before_step()")
+        if backward is None:
+            self._note_update(optimizer)
         self._begin_step()
         if self.driver.engine.passes == 2:
             raise RefusalError(
                 "attach: the plan takes two passes; it needs optimizer.step(closure) and no loss scaling"
             )
-        result = self.driver.wrap(backward or ignore, optimizer)()
+        result = self._then_sync(backward or ignore, optimizer)
         position = self.driver.position(optimizer)
         self._synced.add(position)
         if self._sync_makes_updates and backward is None:

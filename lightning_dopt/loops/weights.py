@@ -84,6 +84,18 @@ class TrainedWeights:
             raise RefusalError("attach: an optimizer trains a plain tensor outside the model; make it an nn.Parameter")
         self.module = nn.ModuleDict({"model": self.model, "others": nn.ParameterList(self.others)})
 
+    def refuse_strangers(self, identities: set[int]) -> None:
+        """Refuse weights that an optimizer has got during the run, unless the model has them.
+
+        Raises:
+            ValueError: there is one, which the replicas would train apart.
+        """
+        if identities and identities.difference(map(id, self.module.parameters())):
+            raise RefusalError(
+                "attach: an optimizer has got a parameter that the model lacks; add it to the model, or to the optimizer "
+                "before attach"
+            )
+
     def state_dict(self, left_out: Collection[str]) -> dict[str, Any]:
         """Return views of the weights. ``"state_dict"`` fits the user's model."""
         state = {"state_dict": dict(state_of(self.model, left_out))}

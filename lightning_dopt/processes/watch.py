@@ -71,8 +71,8 @@ class Watch:
     waits: Callable[[], Waiting | None] = lambda: None
 
     def __post_init__(self) -> None:
-        self._rests: tuple[int, float] | None = None
-        """The steps and the start of a block of :meth:`resting`, until its note is written."""
+        self._rests: tuple[str, float] | None = None
+        """The note and the start of a block of :meth:`resting`, until its note is written."""
         self._resting_lock = threading.Lock()
         self._notes = Notes(self.store, self.rank, self.size, self.patience)
         self._contact: contact.Contact | None = None
@@ -164,11 +164,11 @@ class Watch:
                 time.sleep(0.05)
 
     @contextlib.contextmanager
-    def resting(self, steps: int) -> Iterator[None]:
-        """Within the block, note that this rank has no more batches after ``steps`` steps and waits for all ranks."""
+    def resting(self, steps: int, call: str = "") -> Iterator[None]:
+        """Within the block, note that this rank waits for all ranks after ``steps`` steps: in a call, or for lack of batches."""
         # A note takes round trips, so the thread writes it, and only for a wait that lasts.
         with self._resting_lock:
-            self._rests = (steps, time.monotonic())
+            self._rests = (f"{steps}|{call}", time.monotonic())
         yield
         with self._resting_lock:
             was_noted = self._rests is None
@@ -180,10 +180,10 @@ class Watch:
         with self._resting_lock:
             if self._rests is None:
                 return
-            steps, since = self._rests
+            note, since = self._rests
             if time.monotonic() - since >= self.poll:
                 self._rests = None
-                self._notes.write("resting", str(steps))
+                self._notes.write("resting", note)
 
     def diagnose(self, label: str, step: int) -> str:
         """Say in words which rank is missing after failed communication; empty if that is unknown."""
@@ -364,13 +364,20 @@ class Watch:
         now = self.waiting_step()
         if now is None or now != before:  # only a wait that has lasted for a whole poll counts
             return now
-        ended = {rank: int(steps) for rank, steps in resting.items() if steps and int(steps) < now}
+        notes = {rank: note.split("|", 1) for rank, note in resting.items() if note}
+        ended = {rank: (int(steps), call) for rank, (steps, call) in notes.items() if int(steps) < now}
         if ended:
+            last, call = min(ended.values())
+            cause = (
+                f"had no more batches after {last} steps, or left the next step out, or set should_stop alone; "
+                f"give all ranks the same number of batches, or use {rendezvous.own_pace()}"
+            )
+            if call:
+                cause = (
+                    f"wait in {call} after {last} steps; make this call on all ranks, after the same number of steps"
+                )
             ranks = ", ".join(map(str, ended))
-            last = min(ended.values())
-            cause = f"had no more batches after {last} steps, or left the next step out, or set should_stop alone"
-            line = f"rank {self.rank} waits in step {now}, but rank(s) {ranks} {cause}"
-            line = f"OutOfStepError: {line}; give all ranks the same number of batches, or use {rendezvous.own_pace()}"
+            line = f"OutOfStepError: rank {self.rank} waits in step {now}, but rank(s) {ranks} {cause}"
             self._notes.write("failed", f"{now}|{line}")
             with contextlib.suppress(Exception):
                 print(line, file=sys.stderr, flush=True)

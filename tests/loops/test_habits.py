@@ -288,7 +288,10 @@ def test_an_evaluation_on_rank_zero_alone_is_named(tmp_path):
             for rank in ranks:
                 rank.kill()
     output = (tmp_path / "log").read_text()
-    assert output.count("rank 0 waits in run.mean_model() after 6 steps; make this call on all ranks") == 2
+    assert (
+        output.count("0 in run.mean_model() after 6 steps; rank(s) 1 before another batch after 7 steps. Make each")
+        == 2
+    )
     assert "batches" not in output
 
 

@@ -279,7 +279,7 @@ def adds_parameters(run, model, optimizer):
         ("slow_link", scales, "pass it as scaler"),
         (plans.gossip(order="cta"), calls_layers, r"begin steps with run.before_step"),
         (dopt.Plan([dopt.Sync()], corrections=[dopt.SAM(0.1)]), clips_last, r"needs optimizer.step\(closure\)"),
-        (plans.local_sgd(1), adds_parameters, "other parameters are trainable"),
+        (plans.local_sgd(1), adds_parameters, "a parameter that the model lacks"),
     ],
 )
 def test_loops_that_would_train_wrongly_are_refused(plan, loop, message):

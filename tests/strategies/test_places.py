@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_dopt import DiLoCoStrategy, GossipStrategy, ReplicaStrategy, Ring, Sync
 from lightning_dopt.comm import SyncError
-from lightning_dopt.strategies.replica.places import Place, refuse_places
+from lightning_dopt.strategies.base.places import Place, refuse_places
 from tests.support.trainer_tools import Regressor, on_ranks, trainer
 
 
@@ -46,8 +46,8 @@ def test_a_rank_with_fewer_batches_is_named(make: Any, n: int, said: str) -> Non
 
 
 def test_places_are_compared() -> None:
-    refuse_places([Place.BATCH.at(3)] * 2)
+    refuse_places([Place.BATCH.at(3)] * 2, lambda _: "")
     with pytest.raises(
         SyncError, match=r"rank\(s\) 0, 2 before another batch after 3 steps; rank\(s\) 1 at validation"
     ):
-        refuse_places([Place.BATCH.at(3), Place.VALIDATION.at(3), Place.BATCH.at(3)])
+        refuse_places([Place.BATCH.at(3), Place.VALIDATION.at(3), Place.BATCH.at(3)], lambda _: "")

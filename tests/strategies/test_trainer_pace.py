@@ -51,7 +51,7 @@ def fit(rank: int, pace: LocalSteps, steps: int, nap: float = 0.0, **options: An
     t.fit(module, regression(samples=256))
     assert t.global_step == steps  # on every rank, whatever it took
     moved = torch.cat([p.detach().reshape(-1) for p in module.parameters()]) - start
-    return module.calls, moved, strategy.pacer.taken if strategy.pacer is not None else -1
+    return module.calls, moved, strategy._fit.pacer.taken if strategy._fit.pacer is not None else -1
 
 
 @pytest.mark.slow
@@ -123,8 +123,8 @@ def test_resume_within_a_round_is_exact(tmp_path: Path) -> None:
             callbacks.append(ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=1, save_top_k=-1))
         strategy = paced(PACE)
         trainer(strategy, max_steps=steps, callbacks=callbacks).fit(module, regression(), ckpt_path=resume)
-        assert strategy.pacer is not None
-        return trace, strategy.pacer.taken
+        assert strategy._fit.pacer is not None
+        return trace, strategy._fit.pacer.taken
 
     def job(rank: int) -> None:
         whole, taken = run(H)
@@ -155,7 +155,7 @@ def test_streaming_with_four_bits_at_an_unequal_pace() -> None:
         strategy = paced(LocalSteps(8, dynamic=True, speeds=[8.0, 1.0]), plan)
         trainer(strategy, max_steps=16).fit(module, regression(256))
         anchors = [lane.anchor for runner in strategy.engine.runners for lane in runner.lanes]  # type: ignore[union-attr]
-        return strategy.pacer.taken, anchors  # type: ignore[union-attr, return-value]
+        return strategy._fit.pacer.taken, anchors  # type: ignore[union-attr, return-value]
 
     (fast, anchors), (slow, others) = on_ranks(job)
     assert (fast, slow) == (16, 5)

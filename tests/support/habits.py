@@ -81,7 +81,7 @@ class Habits(SimpleNamespace):
         super().__init__(**PLAIN | chosen)
 
     def __str__(self):
-        return " ".join(f"{axis}={choice}" for axis, choice in vars(self).items() if choice != PLAIN[axis])
+        return " ".join(f"{axis}={choice}" for axis, choice in vars(self).items() if choice != PLAIN.get(axis, False))
 
     @property
     def has_unused(self):

@@ -18,6 +18,7 @@ from lightning_dopt.flat.slots import buckets
 from tests.support.habits import BATCHES, CLASSES, EPOCHS, FORBIDDEN, Habits, draw, module_with
 from tests.support.nodes import LastWeights, place
 from tests.support.trainer_tools import flat, on_ranks, trainer
+from tests.sweeps.drawn_loops import Loop, for_loops
 from tests.sweeps.harness import CRASHES, WORKS, WRONG
 
 SEEDS = 200
@@ -26,6 +27,7 @@ METHODS = {
     "compressed_ddp": dopt.CompressedDDPStrategy,
     "rounded factors": lambda **options: dopt.CompressedDDPStrategy(dopt.compress.LowRank(2, bits=4), **options),
     "powersgd": lambda **options: dopt.CompressedDDPStrategy(dopt.compress.LowRank(2), **options),
+    "adaptive_ddp": lambda **options: dopt.CompressedDDPStrategy("adaptive", **options),
     "gossip": dopt.GossipStrategy,
     "fast_gossip": lambda **options: dopt.GossipStrategy(codec="rounded", outer_step=True, **options),
     "gossip_int8": lambda **options: dopt.GossipStrategy(codec="int8", **options),
@@ -49,7 +51,17 @@ class Draw:
 
 
 def cases():
-    return {f"seed{seed}": Draw(draw(seed)) for seed in range(SEEDS)}
+    in_trainer = {f"seed{seed}": Draw(draw(seed)) for seed in range(SEEDS)}
+    return in_trainer | {f"loop{seed}": in_loop(seed) for seed in range(SEEDS)}
+
+
+def in_loop(seed):
+    return Draw(for_loops(draw(seed), seed), ("looped",))
+
+
+def _batches(rank):
+    inputs = torch.randn(BATCHES + 1, 4, 16, generator=torch.Generator().manual_seed(rank))
+    return [(x, x[:, :CLASSES].argmax(1)) for x in inputs]
 
 
 class Watcher(LastWeights):
@@ -110,8 +122,7 @@ class OwnTrial:
         # DDP draws other random numbers after a validation, so only the check of a resume has dropout.
         module = module_with(habits, 0.1 if habits.dropout == "yes" and (save or resume) else 0.0)
         module.file_of_weights = f"{save or resume}.weights"
-        inputs = torch.randn(BATCHES + 1, 4, 16, generator=torch.Generator().manual_seed(rank))
-        batches = [(x, x[:, :CLASSES].argmax(1)) for x in inputs]
+        batches = _batches(rank)
         loaders = [torch.utils.data.DataLoader(part, batch_size=None) for part in (batches[1:], batches[:1])]
         if habits.loader == "restores_itself":
             loaders[0] = torch.utils.data.DataLoader(batches[1:], batch_size=None, sampler=module.sampler)
@@ -121,6 +132,7 @@ class OwnTrial:
         is_slow = habits.monitor == "short_epochs" and method == "slow_link"
         with mock.patch.object(MeanChoice, "_best", return_value=Mean.SHARED) if is_slow else nullcontext():
             made.fit(module, *loaders, ckpt_path=resume)
+        self._plan = getattr(strategy, "plan", None)
         return {
             "first": watcher.first,
             "last": watcher.weights,
@@ -130,6 +142,11 @@ class OwnTrial:
             "repeats": is_slow and any(map(torch.equal, module.validated, module.validated[1:])),
             "is_erased": watcher.has_learned and not module.has_transitions,
         }
+
+    def _loop(self, rank, **files):
+        """Train with the plan of the last fit."""
+        dropout = 0.1 if self.habits.dropout == "yes" and files else 0.0
+        return {"final": flat(Loop(self.habits, self._plan, _batches(rank), dropout).train(**files))}
 
     @cached_property
     def _runs(self):
@@ -144,6 +161,11 @@ class OwnTrial:
             if "resumed" in self.case.methods:
                 runs["whole"] = self._fit(rank, self.habits.method, save=path)
                 runs["resumed"] = self._fit(rank, self.habits.method, resume=path)
+            if "looped" in self.case.methods:
+                runs["fitted"] = self._fit(rank, self.habits.method)
+                runs["looped"] = self._loop(rank)
+                runs["whole loop"] = self._loop(rank, save=path)
+                runs["resumed loop"] = self._loop(rank, resume=path)
             return runs
 
         size = 4000 if self.habits.buckets == "several" else 0
@@ -161,7 +183,9 @@ class OwnTrial:
     def verdict(self, method):
         if isinstance(self._runs, str):
             return CRASHES, f"{self.habits}: {self._runs}"
-        fault = self._unlike_ddp() if method == "lossless" else self._unlike_whole_run()
+        fault = {"lossless": self._unlike_ddp, "resumed": self._unlike_whole_run, "looped": self._unlike_trainer}[
+            method
+        ]()
         return (WRONG, f"{self.habits}: {fault}") if fault else (WORKS, "")
 
     def _are_apart(self, name, together):
@@ -193,3 +217,9 @@ class OwnTrial:
             return "two validations have scored the same weights"
         is_equal = torch.equal(whole["final"], resumed["final"])
         return "" if is_equal else "the resumed run differs"
+
+    def _unlike_trainer(self):
+        final = {name: ranks[0]["final"] for name, ranks in self._runs.items()}
+        if not torch.equal(final["looped"], final["fitted"]):
+            return f"the loop ends {(final['looped'] - final['fitted']).abs().max():.2g} from the Trainer's weights"
+        return "" if torch.equal(final["whole loop"], final["resumed loop"]) else "the resumed loop differs"

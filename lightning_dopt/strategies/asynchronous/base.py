@@ -19,7 +19,7 @@ from lightning_dopt.flat.slots import FlatTensors
 from lightning_dopt.lightning import TrainerFn
 from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.asynchronous.runtime import AsyncGossip, AsyncLocal
-from lightning_dopt.strategies.base.written import OnWrite
+from lightning_dopt.strategies.base.written import OnWrite, WrittenWeights
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.replica.checkpoints import ReplicaCheckpoints, State
 
@@ -67,13 +67,16 @@ class AsyncStrategy(ReplicaStrategy):
     def _on_write(self) -> OnWrite:
         return "note"
 
+    @property
+    def _writes(self) -> WrittenWeights:
+        return self.replica.driver.writes
+
     @override
     def _trains_alone(self) -> bool:
         return self.exchange is not None and self.exchange.running
 
     @override
-    def _connect(self) -> None:
-        super()._connect()
+    def _follow_engine(self) -> None:
         if self.exchange is not None:  # it has the old tensors
             assert self.engine is not None
             assert self.world is not None
@@ -98,8 +101,7 @@ class AsyncStrategy(ReplicaStrategy):
     @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Step an optimizer, then exchange as far as it is due."""
-        if not self._begun:
-            self._begin_training()
+        self._begun_fit()
         assert self.exchange is not None
         if not self.exchange.running:
             self._switch(self.exchange.start)
@@ -115,7 +117,7 @@ class AsyncStrategy(ReplicaStrategy):
 
     def _switch(self, start_or_stop: Callable[[], None]) -> None:
         """Start or stop the exchange, which changes the weights."""
-        self.look_for_writes()
+        self.replica.look_for_writes()
         self.follow_writes(in_step=False)
         try:
             start_or_stop()
@@ -145,7 +147,7 @@ class AsyncStrategy(ReplicaStrategy):
                 self._switch(self.exchange.start)
                 self._switch(self.exchange.stop)
         # After the exchange has stopped, so that every rank raises this error and none that of a lost connection.
-        if self._changes is not None and self.fitting and self._begun and self._changes.trainable_changed:
+        if self.fitting and self.replica.has_begun and self.replica.changes.trainable_changed:
             raise RefusalError(
                 f"{type(self).__name__}: other parameters are trainable now than when training began, which ranks without a common "
                 "step cannot follow; freeze and unfreeze layers with DiLoCoStrategy or GossipStrategy"
@@ -164,8 +166,8 @@ class AsyncStrategy(ReplicaStrategy):
 
     @override
     def before_validation(self) -> None:
-        if self.exchange is not None and not self._begun and not self._trainer.sanity_checking:
-            self._begin_training()  # a resumed run may start with validation, other ranks with steps
+        if self.exchange is not None and not self.replica.has_begun and not self._trainer.sanity_checking:
+            self.replica.begin()  # a resumed run may start with validation, other ranks with steps
             self._switch(self.exchange.start)
         self._validates = True
         self.settle()

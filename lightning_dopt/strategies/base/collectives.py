@@ -13,7 +13,6 @@ from typing_extensions import override
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.comm.links import OnLostPeer
-from lightning_dopt.engine import Engine
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import DDPStrategy
 from lightning_dopt.processes.survivors import Survivors, warn_of_launcher
@@ -41,7 +40,6 @@ class Collectives(BaseStrategy, DDPStrategy):
     """
 
     on_lost_peer: OnLostPeer = "end"
-    engine: Engine | None = None
     world: ProcessGroupWorld | None = None
     _has_awaited_save = False
     """Whether the last save has ended with an agreement of all ranks, so that it needs no barrier."""
@@ -127,13 +125,6 @@ class Collectives(BaseStrategy, DDPStrategy):
     @override
     def post_backward(self, closure_loss: Tensor) -> None:
         """Do nothing: there is no wrapper to notify."""
-
-    @property
-    @override
-    def _step(self) -> int:
-        if self.engine is None:
-            return 0
-        return self.engine.step + 1
 
     # ------------------------------------------------------------------ collectives of survivors
 

@@ -26,7 +26,7 @@ _WHERE = "agreement between steps"
 
 
 class SendingRank(Protocol):
-    """The attributes of a strategy that :class:`FlagExchange` uses."""
+    """The attributes of a strategy or a run that :class:`FlagExchange` uses."""
 
     timeout: timedelta
     ledger: Ledger
@@ -42,7 +42,7 @@ class FlagExchange:
     The ledger counts the waits of steps under ``"stop"``.
 
     Args:
-        rank: The strategy.
+        rank: The strategy or the run.
         name_failed_rank: Makes a context in which errors of communication name the missing rank.
     """
 
@@ -116,11 +116,15 @@ class AtSyncs:
         """End the last exchange and start the next, if one is due. Collective."""
         if not self._is_due():
             return
-        earlier, self._pending = self._pending, None
-        if earlier is not None:
-            earlier()
+        self.end_earlier()
         pending = self._start()
         if self.late:
             self._pending = pending
         else:
             pending()
+
+    def end_earlier(self) -> None:
+        """End the last exchange, if the next one is due. Collective."""
+        if self._pending is not None and self._is_due():
+            earlier, self._pending = self._pending, None
+            earlier()

@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 from typing import Any, Protocol
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_dopt._utils.patch import patched
 from lightning_dopt.lightning import Trainer, _private
 from lightning_dopt.strategies.base.facts import shared_facts
+from lightning_dopt.strategies.base.places import Place
 from lightning_dopt.strategies.base.schedules import out_of_order
 
 
@@ -32,6 +33,23 @@ class Loop(Protocol):
     @property
     def step(self) -> int:
         """The number of complete steps of the run, with those that were skipped."""
+
+    @property
+    def is_last_step(self) -> bool:
+        """Whether the loop is known to take no further step, alike on all ranks."""
+
+    @property
+    def shows_frozen(self) -> bool:
+        """Whether the user's code has had its turn to freeze layers. At the start of a resumed run, it has not."""
+
+    def weights_in_use(self) -> set[Tensor]:
+        """Return weights that are being trained, although they may require no gradient at this moment."""
+
+    def loadable_tensors(self) -> list[Tensor]:
+        """Return the parameters, and then the buffers, that only the user's code changes until the first step begins."""
+
+    def call_at(self, place: Place) -> str:
+        """Return the call with which the user's code reaches a place; nothing if the loop goes there by itself."""
 
     def ends(self) -> tuple[float, float]:
         """Return the step that the loop does not pass, and the one that its data would take it to; infinite if unknown."""
@@ -87,6 +105,31 @@ class TrainerLoop:
     def at_planned_end(self) -> bool:
         """Whether training has reached ``max_steps`` or its last batch."""
         return 0 < self.trainer.max_steps <= self.trainer.global_step or self.in_last_batch
+
+    @property
+    def is_last_step(self) -> bool:
+        """Whether training has reached its planned end. ``should_stop`` does not count, since ranks may differ in it."""
+        trainer: Any = self.trainer
+        # Unlike current_epoch, this count stays the same from the last validation to the end of the fit.
+        is_last_epoch = trainer.fit_loop.epoch_progress.current.started == trainer.max_epochs
+        return 0 < trainer.max_steps <= trainer.global_step or (is_last_epoch and trainer.is_last_batch)
+
+    @property
+    def shows_frozen(self) -> bool:
+        """Whether the sanity check is over."""
+        return not self.trainer.sanity_checking
+
+    def weights_in_use(self) -> set[Tensor]:
+        """Return none, since the Trainer asks between two batches."""
+        return set()
+
+    def loadable_tensors(self) -> list[Tensor]:
+        """Return all parameters and buffers."""
+        return [*self.module.parameters(), *self.module.buffers()]
+
+    def call_at(self, place: Place) -> str:
+        """Return nothing."""
+        return ""
 
     def ends(self) -> tuple[float, float]:
         """Return ``max_steps``, and Lightning's estimate."""

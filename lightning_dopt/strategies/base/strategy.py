@@ -410,20 +410,18 @@ class BaseStrategy(RankFiles):
 
     # ------------------------------------------------------------------ agreement to stop
 
-    def _handle_signals(self, before_batch: Callable[[], None] = ignore, store: Any = None) -> None:
+    def _handle_signals(self, before_batch: Callable[[], None] = ignore) -> None:
         """Install the signal handlers of a fit. Collective.
 
         Args:
             before_batch: Runs before each batch, unless the ranks stop there.
-            store: The result of :func:`store_of_run`, if the strategy has one already.
         """
         self._signal = StopSignal(self._trainer, before_batch, self._trains_alone)
         if self.world_size == 1 or self.steps_alone:
             return
         assert self._watch is not None
-        if store is None:
-            with self._name_failed_rank("comparison of options"):
-                store = store_of_run()
+        with self._name_failed_rank("comparison of options"):
+            store = store_of_run()
         self._signal.agree(store, self._watch, lambda: self._step, self._lost_ranks if self.tolerant else None)
 
     def _trains_alone(self) -> bool:

@@ -14,12 +14,13 @@ from lightning_dopt.engine.equal import same_but_for_rounding
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import Callback, LightningModule
 from lightning_dopt.strategies.base import log_rows
-from lightning_dopt.strategies.base.consensus import ConsensusModel
+from lightning_dopt.strategies.base.mean_model import MeanModel
+from lightning_dopt.strategies.base.replica import Replica
 from lightning_dopt.strategies.base.weights import WeightSwap
 from lightning_dopt.strategies.elastic.runtime import ElasticEngine, ElasticRounds
 
 
-class AnchorModel(ConsensusModel):
+class AnchorModel(MeanModel):
     """The anchors, which are equal on all members between rounds, as consensus model. It needs no communication."""
 
     engine: ElasticEngine
@@ -69,6 +70,26 @@ class AnchorModel(ConsensusModel):
     def leave(self, was_validated: bool = False) -> None:
         self._final_swap = swap = self.model()
         swap.toggle()
+
+
+class ElasticReplica(Replica):
+    """The replica of a worker, which agrees with the others only in rounds."""
+
+    mean_class = AnchorModel
+
+    @override
+    def begin(self) -> None:
+        """Keep the anchors, which come from the members."""
+        self.has_begun = True
+
+    @override
+    def look_for_writes(self) -> None:
+        """Tell the engine if the user's code has overwritten the weights. Waits for the device."""
+        super().look_for_writes()
+        assert isinstance(self.engine, ElasticEngine)
+        if self.driver.writes.was_written():
+            self.engine.written = True
+            self.driver.writes.forget()
 
 
 class BetweenBatches(Callback):

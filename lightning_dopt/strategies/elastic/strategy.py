@@ -39,10 +39,11 @@ from lightning_dopt.plan import Plan
 from lightning_dopt.strategies.base.checks import refuse_hosted_run
 from lightning_dopt.strategies.base.facts import refuse_unequal_facts, shared_facts
 from lightning_dopt.strategies.base.written import OnWrite
-from lightning_dopt.strategies.elastic.between_batches import AnchorModel, BetweenBatches
+from lightning_dopt.strategies.elastic.between_batches import BetweenBatches, ElasticReplica
 from lightning_dopt.strategies.elastic.runtime import ElasticEngine, ElasticRounds, Missed
 from lightning_dopt.strategies.elastic.runtime.world import ElasticWorld, Members, TorchftMembers
 from lightning_dopt.strategies.replica import ReplicaStrategy
+from lightning_dopt.strategies.replica.fit import Fit
 from lightning_dopt.sync.elastic_checks import check_elastic
 
 WORKER, WORKERS, LIGHTHOUSE, HOST = "DOPT_WORKER", "DOPT_WORKERS", "TORCHFT_LIGHTHOUSE", "DOPT_HOST"
@@ -97,7 +98,7 @@ class ElasticStrategy(ReplicaStrategy):
 
     _takes_within = False
     steps_alone = True
-    consensus_class = AnchorModel
+    _replica_class = ElasticReplica
     _engine_class = ElasticEngine
     _saves_when_stopped = False  # the others continue without this worker
 
@@ -250,31 +251,31 @@ class ElasticStrategy(ReplicaStrategy):
             super().setup(trainer)
             return
         self._restore = self._received = None
-        self.engine = None  # tells _state() that training has not begun
+        self._fit = None  # tells _state() that training has not begun
         self._facts = shared_facts(trainer)
         super().setup(trainer)
         assert isinstance(self.engine, ElasticEngine)
         self._made = ElasticRounds(self.engine, self._elastic, self.on_missed_round, self._take, self._warn)
         self._between = BetweenBatches(self._made, type(self).__name__, self._changing)
-        trainer.callbacks.insert(0, self._between)
+        self._trainer.callbacks.insert(0, self._between)
         self._anchored = digests(self.engine.parameters.values()) if self._restore is None else None
         if self._restore is not None:
             self._join(trainer, self._restore)
 
     @override
-    def _begin_training(self) -> None:
-        """Keep the anchors, which come from the members.
+    def _begun_fit(self) -> Fit:
+        """Return the fit for a step.
 
         Raises:
-            ValueError: hooks have written the weights since, which the first round would take for this worker's change.
+            ValueError: hooks have written the first weights, which the first round would take for this worker's change.
         """
-        assert self.engine is not None
-        self._begun, anchored = True, None if self._trainer.ckpt_path else self._anchored
-        if anchored is not None and digests(self.engine.parameters.values()) != anchored:
+        anchored = None if self.replica.has_begun or self._trainer.ckpt_path else self._anchored
+        if anchored is not None and digests(self.replica.engine.parameters.values()) != anchored:
             raise RefusalError(
                 f"{type(self).__name__}: a hook has written the weights after the workers agreed on their start; load them in "
                 "__init__, setup or configure_model"
             )
+        return super()._begun_fit()
 
     @override
     def _share_start(self, module: LightningModule) -> None:
@@ -371,28 +372,20 @@ class ElasticStrategy(ReplicaStrategy):
     def _on_write(self) -> OnWrite:
         return "note"
 
-    @override
-    def look_for_writes(self) -> None:
-        """Tell the engine if the user's code has overwritten the weights. Waits for the device."""
-        super().look_for_writes()
-        if self.driver is not None and self._writes.was_written():
-            self.rounds.engine.written = True
-            self._writes.forget()
-
     @contextmanager
     def _changing(self) -> Iterator[None]:
         """Within the block a round changes the weights; the copies that optimizers keep of them follow."""
         assert self.driver is not None
-        self.look_for_writes()
+        self.replica.look_for_writes()
         with self.driver.copies.following(), self.driver.padding.kept():
             yield
-        self._writes.synced()
+        self.driver.writes.synced()
 
     @override
     def on_validation_end(self) -> None:
         super().on_validation_end()
         if self.fitting:
-            self.look_for_writes()
+            self.replica.look_for_writes()
 
     @override
     def _warn_at_start(self) -> None:

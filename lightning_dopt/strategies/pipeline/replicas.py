@@ -18,8 +18,8 @@ from lightning_dopt.lightning import LightningModule, Trainer
 from lightning_dopt.outer import roles_of
 from lightning_dopt.plan import Plan, Sync
 from lightning_dopt.strategies.base.clipping import largest_norm
-from lightning_dopt.strategies.base.consensus import ConsensusModel
 from lightning_dopt.strategies.base.driver import PlanDriver
+from lightning_dopt.strategies.base.mean_model import MeanModel
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.base.settle import Facts, Given
 from lightning_dopt.strategies.pipeline.absent import is_absent
@@ -47,7 +47,7 @@ class PipelineReplicas(PlanDriver):
     @override
     def _connect(self) -> None:
         super()._connect()
-        self.consensus = ConsensusModel(self.engine)
+        self.consensus = MeanModel(self.engine)
         """The mean of all replicas."""
 
     @override

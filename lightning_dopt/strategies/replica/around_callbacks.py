@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from lightning_dopt.lightning import Callback, is_overridden
+from lightning_dopt.strategies.base.places import Place
 from lightning_dopt.strategies.replica.batch_norm import BatchNormGroup
 
 if TYPE_CHECKING:
+    from lightning_dopt.strategies.replica.fit import Fit
     from lightning_dopt.strategies.replica.strategy import ReplicaStrategy
 
 
@@ -18,7 +20,7 @@ class BeforeCallbacks(Callback):
 
     Args:
         strategy: Strategy of this fit.
-        gradients: Whether the plan has work to do after the backward pass.
+        fit: Its objects.
     """
 
     # Lightning skips hooks that are not callable, which saves 5 us each.
@@ -27,40 +29,44 @@ class BeforeCallbacks(Callback):
     on_before_backward: Any = None
     on_before_optimizer_step: Any = None
 
-    def __init__(self, strategy: ReplicaStrategy, gradients: bool) -> None:
+    def __init__(self, strategy: ReplicaStrategy, fit: Fit) -> None:
         self.strategy = strategy
-        module = strategy.lightning_module
-        assert module is not None
+        self._fit = fit
+        module = fit.runner.driver.module
         self._may_skip = module.automatic_optimization and is_overridden("optimizer_step", module)
-        if not gradients:
+        if fit.replica.driver.idle:
             self.on_after_backward = None  # type: ignore[assignment,method-assign]
 
     @override
     def on_after_backward(self, trainer: Any, pl_module: Any) -> None:
         """Synchronize gradients, so that hooks see their mean, as with DDP."""
-        self.strategy.after_backward()
+        self._fit.runner.after_backward()
 
     @property
     @override
     def on_train_batch_end(self) -> Any:
         """Count a skipped step, and log the communication of the batch; ``None`` after batches that need neither."""
-        return self._end_batch if self._may_skip or self.strategy.logs else None
+        driver = self._fit.replica.driver
+        return self._end_batch if self._may_skip or driver.meter.due(driver.engine) else None
 
     def _end_batch(self, trainer: Any, pl_module: Any, *_: Any) -> None:
         if self._may_skip:
-            self.strategy.count_skipped_step()
-        self.strategy.log_communication()
+            self._fit.runner.count_skipped_step()
+        replica = self._fit.replica
+        replica.driver.meter.log_if_due(replica.engine, replica.mean.distance)
 
     @override
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         """Swap in the consensus model."""
         self.strategy.before_validation()
-        trainer.callbacks.append(AfterCallbacks(self.strategy))
+        trainer.callbacks.append(AfterCallbacks(self.strategy, self._fit))
 
     @override
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """Check that all ranks are at the end of the epoch."""
-        self.strategy.after_epoch()
+        if self._fit.syncs_while_training:
+            self._fit.replica.agree(Place.EPOCH)
+        self._fit.after_batches()
 
 
 class AfterCallbacks(Callback):
@@ -70,17 +76,20 @@ class AfterCallbacks(Callback):
 
     Args:
         strategy: Strategy of this fit.
+        fit: Its objects.
     """
 
-    def __init__(self, strategy: ReplicaStrategy) -> None:
+    def __init__(self, strategy: ReplicaStrategy, fit: Fit) -> None:
         self.strategy = strategy
+        self._fit = fit
 
     @override
     def on_validation_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         """Average what callbacks have swapped in. Log the distance now, so that it is reduced with the module's values."""
         trainer.callbacks.remove(self)
-        self.strategy.after_validation_callbacks()
-        self.strategy.log_distance()
+        if self.strategy.fitting:
+            self._fit.replica.mean.renew()
+            self._fit.log_distance()
 
     @override
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:

@@ -37,10 +37,10 @@ from lightning_dopt.engine import Engine
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private
 from lightning_dopt.strategies.base.driver import PlanDriver
+from lightning_dopt.strategies.base.freezing import Freezing
 from lightning_dopt.strategies.base.optimizers import parameters_of
 from lightning_dopt.strategies.base.step_hooks import StepHooks
 from lightning_dopt.strategies.replica.backward import BackwardPasses, Witness
-from lightning_dopt.strategies.replica.freezing import Freezing
 from lightning_dopt.strategies.replica.rhythm import Rhythm
 from lightning_dopt.sync.two_levels import keeps_replicas_equal
 

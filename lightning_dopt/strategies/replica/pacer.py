@@ -76,6 +76,10 @@ class Pacer:
         step = self.engine.step + 1
         return self._turns.takes(step, self.round_steps, self.engine.communicates(step))
 
+    def follow(self, engine: Engine) -> None:
+        """Continue with the engine that has replaced the first."""
+        self.engine = engine
+
     def begin(self) -> None:
         """Start a step; time since the last one, such as loading of data, counts unless :meth:`rest` was called."""
         if self._since is None:

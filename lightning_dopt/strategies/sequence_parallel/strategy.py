@@ -15,6 +15,7 @@ from lightning_dopt._utils.hints import Unpack
 from lightning_dopt._utils.part import as_part
 from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.compress.base import Compressor
+from lightning_dopt.engine import Engine
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import _private
 from lightning_dopt.plan import Plan, Sync
@@ -22,6 +23,7 @@ from lightning_dopt.strategies.base.inputs import agree_on_inputs
 from lightning_dopt.strategies.base.keywords import (
     OptionsButWithin,
 )
+from lightning_dopt.strategies.base.optimizers import OptimizerIndex
 from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt.strategies.sequence_parallel.runtime import SequenceSplit
 from lightning_dopt.topology import Sites
@@ -101,7 +103,7 @@ class SequenceParallelStrategy(ReplicaStrategy):
         return f"{super()._options()}, size={self.size}, codec={self.codec!r}, blocks={self.blocks!r}"
 
     @override
-    def _connect(self) -> None:
+    def _make_engine(self, index: OptimizerIndex) -> Engine:
         module = self.lightning_module
         assert module is not None
         assert self.world is not None
@@ -109,7 +111,7 @@ class SequenceParallelStrategy(ReplicaStrategy):
             raise RefusalError(f"{type(self).__name__}: cannot split a compiled module; leave torch.compile out")
         group = self.world.part([range(k, k + self.size) for k in range(0, self.world_size, self.size)], fast=True)
         self._split = SequenceSplit(module, group, self.codec, self.blocks)
-        super()._connect()
+        return super()._make_engine(index)
 
     @override
     def on_train_start(self) -> None:
@@ -132,8 +134,7 @@ class SequenceParallelStrategy(ReplicaStrategy):
     @override
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's step with split blocks."""
-        if not self._begun:
-            self._begin_training()
+        self._begun_fit()
         assert self._split is not None
         self._same_inputs((args, kwargs))
         with self._split.active():

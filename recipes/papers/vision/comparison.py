@@ -88,11 +88,10 @@ class SmallNet(LightningModule):
         """Log both accuracies, the loss of the consensus model, and bytes."""
         strategy = self.trainer.strategy
         assert isinstance(strategy, ReplicaStrategy)
-        assert strategy.consensus is not None
         assert strategy.world is not None
         images, labels = batch
         merged = self.net(images)
-        with strategy.consensus.own():
+        with strategy.replica.mean.own():
             own = self.net(images)
         count = len(labels)
         self.log("val/merged", _accuracy(merged, labels), batch_size=count)

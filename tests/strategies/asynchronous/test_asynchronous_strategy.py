@@ -66,9 +66,8 @@ class Weights(Callback):
     def on_validation_batch_start(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:
         strategy = trainer.strategy
         assert isinstance(strategy, AsyncGossipStrategy)
-        assert strategy.consensus is not None
         self.shown = flat(pl_module)
-        with strategy.consensus.own():
+        with strategy.replica.mean.own():
             self.before = flat(pl_module)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

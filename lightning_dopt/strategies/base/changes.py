@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
 
 from lightning_dopt.engine.equal import digests
-from lightning_dopt.strategies.base.driver import PlanDriver
-from lightning_dopt.strategies.replica.freezing import Freezing
+from lightning_dopt.strategies.base.driver import LoopDriver
+from lightning_dopt.strategies.base.freezing import Freezing
 
 
 class Changes:
@@ -19,7 +19,7 @@ class Changes:
         freezing: Knows which weights count as trainable.
     """
 
-    def __init__(self, driver: PlanDriver, reconnect: Callable[[], None], freezing: Freezing) -> None:
+    def __init__(self, driver: LoopDriver, reconnect: Callable[[], None], freezing: Freezing) -> None:
         self._freezing = freezing
         self._driver = driver
         self.module = driver.module
@@ -29,11 +29,15 @@ class Changes:
     def reset(self) -> None:
         """Compare with the present module from now on."""
         self._trainable = self._freezing.trainable()
+        self.accept_values()
+
+    def accept_values(self) -> None:
+        """Compare with the present values from now on."""
         self._hashes = self._present_hashes()
         self._trained_places = [k for k, weight in enumerate(self.module.parameters()) if weight.requires_grad]
 
     def _present_hashes(self) -> list[int]:
-        return digests([*self.module.parameters(), *self.module.buffers()])
+        return digests(self._driver.loop.loadable_tensors())
 
     def values_changed(self, only_trained: bool) -> bool:
         """Return whether a weight or buffer has another value, or only whether a weight that was trainable has."""

@@ -8,11 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import compress
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from lightning_dopt._utils.names import plain_name
+from lightning_dopt.comm.host import upload
+from lightning_dopt.comm.world import Comm, World
+from lightning_dopt.flat.slots import real
+from lightning_dopt.strategies.base.loop import Loop
 from lightning_dopt.strategies.base.optimizers import OptimizerIndex, parameters_of
 
 
@@ -20,12 +26,13 @@ class Freezing:
     """The history of ``requires_grad`` in one run. It outlasts the engines.
 
     Args:
-        module: Has the weights.
+        loop: Has the weights.
         may_alternate: With ``False``, the plan follows each change.
     """
 
-    def __init__(self, module: nn.Module, may_alternate: bool) -> None:
-        self._module = module
+    def __init__(self, loop: Loop, may_alternate: bool) -> None:
+        self._loop = loop
+        self._module = loop.module
         self._may_alternate = may_alternate
         self._alternates = False
         self._decided: dict[Tensor, bool] = {}
@@ -58,8 +65,11 @@ class Freezing:
 
     def look(self) -> None:
         """Find the weights that are being trained outside of the plan."""
+        if not self._outside:
+            return
+        in_use = self._loop.weights_in_use()
         for weight in self._outside:
-            if weight.requires_grad:
+            if weight.requires_grad or weight in in_use:
                 self._thawed.add(weight)
                 self._strays.add(weight)
                 if self._decided.get(weight) is False:
@@ -74,20 +84,26 @@ class Freezing:
     def trainable(self) -> list[int]:
         """Return the identities of the weights that count as trainable."""
         weights = _parameters(self._module)
-        if self._decided or self._thawed:
-            return [id(p) for p in weights if self._counts(p)]
+        exceptions = self._exceptions()
+        if exceptions:
+            return [id(p) for p in weights if exceptions.get(p, p.requires_grad)]
         return [id(p) for p in weights if p.requires_grad]
 
-    def _counts(self, weight: Tensor) -> bool:
-        return self._decided.get(weight, weight.requires_grad or weight in self._thawed)
+    def _exceptions(self) -> dict[Tensor, bool]:
+        """Return whether a weight counts as trainable, for those where ``requires_grad`` may say otherwise."""
+        return dict.fromkeys(self._thawed | self._loop.weights_in_use(), True) | self._decided
+
+    def ever_trained(self) -> set[Tensor]:
+        """Return the weights that the plan has or has had, and those that were trained outside of it."""
+        return {*self._planned, *self._exceptions()}
 
     @contextmanager
     def as_planned(self) -> Iterator[None]:
         """Within the block, exactly these weights require a gradient."""
         with ExitStack() as stack:
-            for weight in {*self._decided, *self._thawed}:
+            for weight, counts in self._exceptions().items():
                 stack.callback(weight.requires_grad_, weight.requires_grad)
-                weight.requires_grad_(self._counts(weight))
+                weight.requires_grad_(counts)
             yield
 
     def state_dict(self) -> dict[str, Any] | None:
@@ -108,6 +124,18 @@ class Freezing:
             self._outside = list(
                 dict.fromkeys([*self._outside, *(p for p, counts in self._decided.items() if not counts)])
             )
+
+
+def average_gradients(parameters: list[Tensor], ranks: World, label: str) -> Comm[None]:
+    """Give parameters the exact mean of their gradients, if any rank has one."""
+    present = upload([p.grad is not None for p in parameters], torch.uint8, parameters[0].device)
+    used = yield ranks.all_reduce_max(present, label)
+    for parameter in compress(parameters, used.tolist()):
+        own = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+        mean = own.to_dense()
+        total = yield ranks.all_reduce((real(mean) / ranks.size).contiguous(), label)
+        real(mean).copy_(total)
+        parameter.grad = mean.to_sparse(1) if own.is_sparse else mean
 
 
 def _parameters(module: nn.Module) -> list[Tensor]:

@@ -87,7 +87,7 @@ class _LaneMeans:
             self.add(field.name, field.of(mean))
 
 
-class ConsensusModel:
+class MeanModel:
     """The mean of all replicas, which can be swapped into the module.
 
     Nothing is sent for weights that are equal on all ranks, and one mean serves all validations and checkpoints of a step.
@@ -96,19 +96,31 @@ class ConsensusModel:
         engine: The engine of this replica.
         module: The module, if the mean shall include weights that no optimizer updates, such as those of a teacher or a momentum
             encoder that the user's code moves; ``None`` if there are none.
+        evaluate: The option of the strategy. With ``"anchor"`` the shared model takes the place of the mean until training ends.
+        is_last_step: Returns whether no step follows.
+        is_result: Returns whether the mean is the result as it is, because the plan is complete or must not move it.
+        is_stopping: Returns whether the ranks save because of a signal.
     """
 
-    def __init__(self, engine: Engine, module: nn.Module | None = None) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        module: nn.Module | None = None,
+        evaluate: str = "consensus",
+        is_last_step: Callable[[], bool] = bool,
+        is_result: Callable[[], bool] = bool,
+        is_stopping: Callable[[], bool] = bool,
+    ) -> None:
         self.engine = engine
         self.module = module
         self.distance: float | None = None
         """The distance of the replicas from their mean when it was last measured, as in :meth:`Engine.consensus`; ``None`` before
         the first step, when all are equal."""
         self.known = engine.mean.known = KnownMeans(engine.world)
-        self.evaluate = "consensus"
-        """The option of the strategy. With ``"anchor"`` the shared model takes the place of the mean until training ends."""
-        self.is_last_step: Callable[[], bool] = bool
-        self.is_stopping: Callable[[], bool] = bool
+        self.evaluate = evaluate
+        self._is_last_step = is_last_step
+        self._is_result = is_result
+        self._is_stopping = is_stopping
         self._cheapest = Mean.EXACT
         """The cheapest model that has stood for the mean."""
         self._has_told_cost = False
@@ -167,7 +179,7 @@ class ConsensusModel:
             engine.run(engine.wait_pending())
             engine.run(engine.mean_choice.measure(engine.step, self._device))
         choice = engine.mean_choice.choose(
-            engine.step, self.is_stopping(), applied_rounds(engine) if validates else None
+            engine.step, self._is_stopping(), applied_rounds(engine) if validates else None
         )
         self._cheapest = max(self._cheapest, choice)
         return choice
@@ -191,8 +203,9 @@ class ConsensusModel:
     def anchored(self) -> bool:
         """Whether :meth:`model` is the shared model now. After the last step it is the final one, which has every step."""
         if self.evaluate == "anchor":
-            return not self.is_last_step() or self.engine.plan.acts_at_end
-        return self._choose() == Mean.SHARED and not (self.is_last_step() and self.compresses_final_mean)
+            return not self._is_result() and (not self._is_last_step() or self.engine.plan.acts_at_end)
+        is_final = self._is_result() or self._is_last_step()
+        return self._choose() == Mean.SHARED and not (is_final and self.compresses_final_mean)
 
     def measure(self) -> None:
         """Update :attr:`distance`. Collective."""
