@@ -163,7 +163,7 @@ class RestartPoints(ModelCheckpoint):
         state = strategy.own_checkpoint()
         mark_unfinished(state, trainer.lightning_module)
         assert self._writer is not None
-        self._writing = self._writer.submit(self._write, strategy, tag, state, strategy._anchor_cuts())
+        self._writing = self._writer.submit(self._write, strategy, tag, state, strategy._checkpoints.cuts())
 
     def _write(self, strategy: ReplicaStrategy, tag: str, state: dict[str, Any], cuts: references.Cuts) -> None:
         """Write this replica's file, in the background; on rank 0 also the file that lists all, when they exist."""

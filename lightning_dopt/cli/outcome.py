@@ -27,6 +27,7 @@ from lightning_dopt.lightning import (
 )
 from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.link import LinkRounds, link_of
+from lightning_dopt.strategies.replica import ReplicaStrategy
 from lightning_dopt_command import atomic, overview
 from lightning_dopt_command.store import places
 from lightning_dopt_command.system import terminal
@@ -177,7 +178,7 @@ class Outcome(Callback):
         if points and (self._saved is None or self._saved.step != trainer.global_step):
             written = "://" in points[0] or os.path.exists(points[0])
             return _Saved(points[0]) if written else self._saved
-        rescued = getattr(trainer.strategy, "rescued", None)
+        rescued = trainer.strategy._checkpoints.rescued if isinstance(trainer.strategy, ReplicaStrategy) else None
         if self._saved is None and rescued is not None:
             return _Saved(rescued, alone=True)
         return self._saved

@@ -53,7 +53,9 @@ class Updates:
 
     def assume(self, optimizers: list[Optimizer], step: int, planned: Collection[Tensor]) -> None:
         """Expect optimizers that have not stepped yet to train their weights in the plan, and forget all others."""
-        self._last = {each: _Update(step, each, [*set(parameters_of(each)).intersection(planned)]) for each in optimizers}
+        self._last = {
+            each: _Update(step, each, [*set(parameters_of(each)).intersection(planned)]) for each in optimizers
+        }
 
     def weights(self, step: int, at_its_start: bool) -> set[Tensor]:
         """Return the weights of the updates in a step and the one before.

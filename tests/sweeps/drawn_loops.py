@@ -1,12 +1,14 @@
 """Drawn modules in a plain loop and under Fabric. They end at the Trainer's weights, and resume bit for bit."""
 
 import random
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import torch
 import torch.distributed as dist
 import torch.distributed.nn
 from lightning.fabric import Fabric
+from lightning.pytorch.plugins import MixedPrecision
 from torch import nn
 
 import lightning_dopt as dopt
@@ -33,7 +35,9 @@ def for_loops(drawn, seed):
     if chosen["freeze"] == "none":
         chosen["freeze"] = numbers.choice(_KEPT["freeze"])
     if chosen["loop"] != "automatic" and chosen["freeze"] != "none":
-        chosen["freeze"] = "always"  # the second optimizer's update begins the next step, before a layer can be frozen for it
+        chosen["freeze"] = (
+            "always"  # the second optimizer's update begins the next step, before a layer can be frozen for it
+        )
     habits = Habits(**chosen | {"method": ADVISED[seed % len(ADVISED)]})
     habits.make_possible()
     habits.by_fabric = numbers.random() < 0.3
@@ -70,14 +74,14 @@ class Loop:
         fabric = Fabric(strategy=dopt.FabricStrategy(plan), accelerator="cpu", devices=devices, num_nodes=nodes)
         fabric.launch()
         fabric.setup_module(self.module, move_to_device=False)
-        self.module._trainer = self
+        self.module._fabric = None  # it would hide this object
         fabric.setup_optimizers(*self.optimizers)
         self.backward = fabric.backward
         self.run = fabric.strategy.run
 
     def _autocast(self):
-        kind = {"16-mixed": torch.float16, "bf16-mixed": torch.bfloat16}.get(self.habits.precision)
-        return torch.autocast("cpu", kind, enabled=kind is not None)
+        is_mixed = self.habits.precision.endswith("mixed")
+        return MixedPrecision(self.habits.precision, "cpu").forward_context() if is_mixed else nullcontext()
 
     def train(self, save=None, resume=None):
         schedulers = {f"scheduler{index}": each for index, each in enumerate(self.by_step + self.by_epoch)}

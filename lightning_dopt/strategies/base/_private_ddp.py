@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -74,3 +74,11 @@ def check_module(module: nn.Module, keeps_buffers: bool, shares_gradients: bool)
         raise RefusalError(
             f"{_IGNORED}: this strategy cannot leave {shared[0]!r} to each rank; remove it from that list"
         )
+
+
+def unshared(module: nn.Module, options_of_ddp: Mapping[str, Any]) -> set[str]:
+    """Return the names of the tensors that DDP would not broadcast at the start."""
+    names = ignored(module)
+    if options_of_ddp.get("broadcast_buffers") is False and options_of_ddp.get("forward_sync_buffers") is None:
+        names.update(dict(module.named_buffers()))
+    return names

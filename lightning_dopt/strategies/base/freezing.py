@@ -93,6 +93,14 @@ class Freezing:
         """Return whether a weight counts as trainable, for those where ``requires_grad`` may say otherwise."""
         return dict.fromkeys(self._thawed | self._loop.weights_in_use(), True) | self._decided
 
+    def has_frozen(self) -> bool:
+        """Return whether the plan has a weight that no longer counts as trainable."""
+        frozen = [p for p in self._planned if not p.requires_grad]
+        if not frozen:
+            return False
+        exceptions = self._exceptions()
+        return not all(exceptions.get(p, False) for p in frozen)
+
     def ever_trained(self) -> set[Tensor]:
         """Return the weights that the plan has or has had, and those that were trained outside of it."""
         return {*self._planned, *self._exceptions()}

@@ -36,6 +36,12 @@ class TimeLimits:
         for question in self._last.values():
             question.batches = 0
 
+    def answer(self, question: tuple[object, float, bool], own: Any, broadcast: Callable[[Any], Any]) -> Any:
+        """Return the result of a callback's broadcast of its ``own`` answer; see ``clock_question``."""
+        callback, seconds_left, time_is_up = question
+        is_up = self.is_up(callback, own == time_is_up, seconds_left, broadcast)
+        return time_is_up if is_up else not time_is_up
+
     def is_up(self, callback: object, is_up_here: bool, seconds_left: float, broadcast: Callable[[Any], Any]) -> bool:
         """Return whether the time of a callback is up on rank 0. Call it on all ranks after each batch."""
         now = time.monotonic()

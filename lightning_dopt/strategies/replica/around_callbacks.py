@@ -32,9 +32,9 @@ class BeforeCallbacks(Callback):
     def __init__(self, strategy: ReplicaStrategy, fit: Fit) -> None:
         self.strategy = strategy
         self._fit = fit
-        module = fit.runner.driver.module
+        module = fit.driver.module
         self._may_skip = module.automatic_optimization and is_overridden("optimizer_step", module)
-        if fit.replica.driver.idle:
+        if fit.driver.idle:
             self.on_after_backward = None  # type: ignore[assignment,method-assign]
 
     @override
@@ -46,7 +46,7 @@ class BeforeCallbacks(Callback):
     @override
     def on_train_batch_end(self) -> Any:
         """Count a skipped step, and log the communication of the batch; ``None`` after batches that need neither."""
-        driver = self._fit.replica.driver
+        driver = self._fit.driver
         return self._end_batch if self._may_skip or driver.meter.due(driver.engine) else None
 
     def _end_batch(self, trainer: Any, pl_module: Any, *_: Any) -> None:

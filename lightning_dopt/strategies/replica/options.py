@@ -62,3 +62,16 @@ def _patience_of_links(strategy: ReplicaStrategy) -> float | None:
     if strategy.leave_out:
         return None
     return strategy.patience
+
+
+def as_text(strategy: ReplicaStrategy) -> str:
+    """Return the options that must be equal on all ranks."""
+    options = {
+        "buffers": strategy.buffer_policy,
+        "evaluate": strategy.evaluate,
+        "clock": strategy.clock_index,
+        "pace": strategy.pace,
+        "leave_out": strategy.leave_out,
+        "sync_dist": strategy.sync_dist,
+    }
+    return ", ".join([repr(strategy.plan), *(f"{name}={value!r}" for name, value in options.items())])
