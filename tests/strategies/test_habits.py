@@ -17,7 +17,7 @@ from tests.support.full import TURN
 from tests.support.habits import Habits, draw
 from tests.support.nodes import LastWeights, place
 from tests.support.trainer_tools import Regressor, adam, flat, on_ranks, regression, sgd, trainer
-from tests.sweeps.drawn_modules import METHODS, SEEDS, Draw, OwnTrial
+from tests.sweeps.drawn_modules import METHODS, SEEDS, Draw, OwnTrial, in_loop
 from tests.sweeps.harness import WORKS
 
 pytestmark = pytest.mark.slow
@@ -61,8 +61,8 @@ CHOSEN = [
 ]
 
 
-def check(habits):
-    trial = OwnTrial(Draw(habits))
+def check(case):
+    trial = OwnTrial(case)
     for method in trial.case.methods:
         verdict, reason = trial.verdict(method)
         assert verdict == WORKS, reason
@@ -70,12 +70,17 @@ def check(habits):
 
 @pytest.mark.parametrize("habits", CHOSEN, ids=str)
 def test_a_chosen_module(habits):
-    check(habits)
+    check(Draw(habits))
 
 
 @pytest.mark.parametrize("number", range(DRAWS))
 def test_a_drawn_module(number):
-    check(draw((TURN * DRAWS + number) % SEEDS))
+    check(Draw(draw((TURN * DRAWS + number) % SEEDS)))
+
+
+@pytest.mark.parametrize("number", range(DRAWS))
+def test_a_drawn_module_in_a_plain_loop(number):
+    check(in_loop((TURN * DRAWS + number) % SEEDS))
 
 
 def fit(module, strategy, path=None, callbacks=(), **options):

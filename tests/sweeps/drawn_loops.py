@@ -40,6 +40,8 @@ def for_loops(drawn, seed):
         )
     habits = Habits(**chosen | {"method": ADVISED[seed % len(ADVISED)]})
     habits.make_possible()
+    if habits.validation == "within" and habits.accumulate != "1":
+        habits.validation = "epoch"  # a loop evaluates between two steps
     habits.by_fabric = numbers.random() < 0.3
     return habits
 

@@ -91,6 +91,9 @@ class Agreement:
         """Start to agree before a step with a sync. If the plan's messages can carry a request, send only that."""
         self.look_for_writes()
         engine = self.driver.engine
+        if self._at_syncs.late and self.driver.writes.can_restart and self.changes.has_frozen:
+            # The ranks follow it only at their next agreement. Until then, no round may move the layer.
+            self.driver.writes.write()
         if self._at_syncs.late and engine.only_applies:
             # Flags leave with a message and are read at its apply, so that they have as long to travel.
             return lambda: None

@@ -52,6 +52,11 @@ class Changes:
         return self._freezing.trainable() != self._trainable or self._driver.unstepped.has_new_optimizer
 
     @property
+    def has_frozen(self) -> bool:
+        """Whether a weight of the plan has been frozen."""
+        return self._freezing.has_frozen()
+
+    @property
     def trained_changed(self) -> bool:
         """Whether that is so, or this rank has seen that other weights are stepped. Other ranks may not have."""
         return self.trainable_changed or self._driver.unstepped.wants_decision()

@@ -106,8 +106,10 @@ class Replica:
 
     def follow_layers(self) -> None:
         """Follow layers that were frozen, thawed or added, if that cannot wait for the next agreement."""
-        # Ranks that step a new layer along their own gradients would stay apart.
-        if self.has_begun and self._shares_gradients and self.changes.trainable_changed:
+        # Ranks that step a new layer along their own gradients would stay apart. A single rank has no agreements.
+        is_alone = self._ranks.size == 1 and self.driver.writes.on_write == "agree"
+        cannot_wait = self.engine.communicates() if is_alone else self._shares_gradients
+        if self.has_begun and cannot_wait and self.changes.trainable_changed:
             self.changes.follow()
 
     @property

@@ -1,0 +1,157 @@
+"""Layers freeze and thaw in a plain loop as they do in the Trainer."""
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader
+
+import lightning_dopt as dopt
+from lightning_dopt import plans
+from tests.loops.jobs import Model
+from tests.support.trainer_tools import adam, flat, on_ranks, regression, trainer
+
+STEPS = 24
+PLANS = {
+    "slow_link": lambda: plans.slow_link(8, fragments=2, overlap=2),
+    "diloco": lambda: plans.diloco(4),
+    "pooled": lambda: plans.pooled(4),
+    "fast_gossip": plans.fast_gossip,
+    "compressed_ddp": plans.compressed_ddp,
+}
+
+
+class Freezes(Model):
+    """Trains its first layer in the steps that a function names."""
+
+    def __init__(self, trains=lambda _: True):
+        super().__init__(optimizer=adam)
+        self.trains = trains
+        self.first = self.net[0]
+
+    def before(self, step):
+        if step and self.trains(step - 1) and not self.trains(step):
+            self.frozen = mean_of_ranks(self.first)
+        self.first.requires_grad_(self.trains(step))
+
+    def on_train_start(self):
+        self.before(0)
+
+    def on_train_batch_end(self, *_):
+        self.before(self.global_step)
+
+
+def mean_of_ranks(layer):
+    total = flat(layer)
+    dist.all_reduce(total)
+    return total / dist.get_world_size()
+
+
+def batches():
+    return list(regression(4 * STEPS, seed=dist.get_rank()))
+
+
+def backward(model, batch):
+    nn.functional.mse_loss(model(batch[0]), batch[1]).backward()
+
+
+def fitted(model, plan):
+    strategy = dopt.ReplicaStrategy(plan=plan)
+    fit = trainer(strategy, dist.get_world_size(), max_epochs=1, use_distributed_sampler=False)
+    fit.fit(model, DataLoader(batches(), batch_size=None))
+    return model
+
+
+def looped(model, plan, set_to_none=True):
+    optimizer = model.configure_optimizers()
+    with dopt.attach(model, optimizer, plan):
+        for step, batch in enumerate(batches()):
+            model.before(step)
+            backward(model, batch)
+            optimizer.step()
+            optimizer.zero_grad(set_to_none)
+    return model
+
+
+def frozen_layers_stay_still(_):
+    for name, plan in PLANS.items():
+        for last in (12, 13):
+            in_trainer, in_loop = (train(Freezes(last.__gt__), plan()) for train in (fitted, looped))
+            assert torch.equal(flat(in_loop), flat(in_trainer)), name
+            assert torch.allclose(flat(in_loop.first), in_loop.frozen, atol=1e-6), (name, last)
+
+
+def thawed_layers_are_trained_together(_):
+    for name in ("slow_link", "pooled", "fast_gossip", "compressed_ddp"):
+        in_trainer, in_loop = (train(Freezes(lambda step: step > 8), PLANS[name]()) for train in (fitted, looped))
+        assert torch.equal(flat(in_loop), flat(in_trainer)), name
+        assert not torch.equal(flat(in_loop.first), flat(Freezes().first))
+
+
+def freezing_for_a_moment_changes_nothing(_):
+    def weights(plan, freezes):
+        model = Freezes()
+        optimizers = [adam(model.first.parameters()), adam(model.net[1:].parameters())]
+        with dopt.attach(model, optimizers, plan) as run:
+            for step, batch in enumerate(batches()):
+                for optimizer in optimizers:
+                    own = optimizer.param_groups[0]["params"]
+                    model.zero_grad()
+                    for weight in model.parameters():
+                        weight.requires_grad_(not freezes or any(weight is each for each in own))
+                    backward(model, batch)
+                    if freezes == "also before the update":
+                        model.requires_grad_(False)
+                    optimizer.step()
+                model.requires_grad_(not freezes)
+                if step % 5 == 0:
+                    with run.mean_model():
+                        pass
+        return flat(model)
+
+    for name in ("slow_link", "compressed_ddp"):
+        expected = weights(PLANS[name](), freezes="")
+        for freezes in ("in turn", "also before the update"):
+            assert torch.equal(weights(PLANS[name](), freezes), expected), (name, freezes)
+
+
+def a_thawed_layer_is_saved_although_it_was_left_out(folder):
+    def weights(steps):
+        model = Freezes(lambda step: 4 <= step < 10)
+        model.before(0)
+        optimizer = adam(model.parameters())
+        with dopt.attach(model, optimizer, PLANS["slow_link"]()) as run:
+            run.left_out = frozenset(name for name, p in model.named_parameters() if not p.requires_grad)
+            run.resume(folder / "last.ckpt")
+            for step in run.steps(steps):
+                model.before(step)
+                backward(model, batches()[step])
+                optimizer.step()
+                optimizer.zero_grad()
+                if run.step == 16:
+                    run.save(folder / "last.ckpt")
+        return flat(model)
+
+    assert torch.equal(weights(STEPS), weights(STEPS))
+
+
+CASES = [
+    frozen_layers_stay_still,
+    thawed_layers_are_trained_together,
+    freezing_for_a_moment_changes_nothing,
+    a_thawed_layer_is_saved_although_it_was_left_out,
+]
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_on_two_ranks(case, tmp_path):
+    on_ranks(lambda _: case(tmp_path), timeout=300)
+
+
+def test_a_frozen_layer_stays_still_on_one_rank():
+    def job(_):
+        for train in (fitted, looped):
+            model = train(Freezes(lambda step: step < 13), PLANS["diloco"]())
+            assert torch.equal(flat(model.first), model.frozen)
+
+    on_ranks(job, 1)
