@@ -38,6 +38,7 @@ NEEDS := $(VENV)/.has-
 RECIPES := recipes,finetune,report,sites,diffusion,split,graphs,agents,sorting,quantize,trl
 needs_run := -e '.[report]'
 needs_recipes := -e '.[$(RECIPES)]'
+needs_gpu := -e '.[$(RECIPES),privacy]'
 needs_test := -e '.[$(RECIPES),test]'
 needs_lint := -e '.[$(RECIPES),test,lint]'
 needs_docs := -e '.[docs]'
@@ -48,7 +49,7 @@ $(NEEDS)%: pyproject.toml constraints.txt
 		'The versions in constraints.txt need Python 3.10 to 3.14. Name one, as in: make PYTHON=python3.13 $(MAKECMDGOALS)')"
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(call install_into,$(VENV)) -c constraints.txt $(needs_$*)
-	touch $@ $(if $(filter all,$*),$(addprefix $(NEEDS),run recipes test lint docs))
+	touch $@ $(if $(filter all,$*),$(addprefix $(NEEDS),run recipes gpu test lint docs))
 
 install: $(NEEDS)all  ## all that any test needs
 
@@ -126,7 +127,7 @@ bench: $(NEEDS)recipes  ## step times and bytes beside DDP's, also behind 100 an
 	$(BIN)/python -m benchmarks.compress.powersgd
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.compress.budgets --steps 60 --every 20
 
-gpu: $(NEEDS)recipes  ## times, losses and all cases on one GPU, in parts of nine minutes; PARTS=time runs one
+gpu: $(NEEDS)gpu  ## times, losses and all cases on one GPU, in parts of nine minutes; PARTS=time runs one
 	$(BIN)/python -m benchmarks.gpu --device $(DEVICE) $(if $(PARTS),--parts $(PARTS))
 
 docs: $(NEEDS)docs  ## the documentation as a site, in site/
