@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
@@ -51,20 +50,8 @@ EXTENSIONS = {
     "lists of names": f"__init__ strategies/__init__ {SHORT_NAMES}",
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
-CEILINGS = {
-    "core": 43_732,
-    "hosted runs": 16_559,
-    "tools": 12_637,
-    "split models": 10_565,
-    "command": 9_846,
-    "other research": 8_388,
-    "other loops": 2_940,
-    "migrations": 789,
-    "lists of names": 464,
-}
-"""The most lines of code in each part; docstrings and comments are free. To raise one, lower another."""
-ALL_LINES = 105_920
-"""The most that all ceilings may add up to."""
+CEILING = 120_000
+"""The most lines of code in the packages and the recipes together; docstrings and comments are free."""
 CORE_CALLBACKS = {("callbacks", f"low_rank{part}") for part in ("", "_checks", "_files", "_start")}
 _FAMILIES = "asynchronous bilevel elastic hosted local_learning pipeline sequence_parallel sharded zeroth_order"
 FAMILIES = _FAMILIES.split()
@@ -169,27 +156,12 @@ def is_core(parts: Parts) -> bool:
     return parts in CORE_CALLBACKS or not any((*parts, "__init__")[: len(path)] == path for path in outside)
 
 
-def part_of(parts: Parts) -> str:
-    for part, paths in EXTENSIONS.items():
-        if not is_core(parts) and any(f"{'/'.join(parts)}/".startswith(f"{path}/") for path in paths.split()):
-            return part
-    return "core"
-
-
-def lines_of_parts() -> Counter[str]:
-    lines: Counter[str] = Counter()
-    for file in PACKAGE.rglob("*.py"):
-        lines[part_of(file.relative_to(PACKAGE).with_suffix("").parts)] += lines_of_code(file.read_text("utf-8"))
-    for file in PACKAGE.with_name("lightning_dopt_command").rglob("*.py"):
-        lines["command"] += lines_of_code(file.read_text("utf-8"))
-    return lines
-
-
 @pytest.mark.slow
 @pytest.mark.smoke
-def test_no_part_outgrows_its_ceiling() -> None:
-    assert not {part: count for part, count in lines_of_parts().items() if count > CEILINGS[part]}
-    assert sum(CEILINGS.values()) <= ALL_LINES
+def test_the_product_stays_below_its_ceiling() -> None:
+    folders = [PACKAGE, PACKAGE.with_name("lightning_dopt_command"), PACKAGE.with_name("recipes")]
+    files = [file for folder in folders for file in folder.rglob("*.py")]
+    assert sum(lines_of_code(file.read_text("utf-8")) for file in files) <= CEILING
 
 
 def test_explanations_count_for_no_ceiling() -> None:

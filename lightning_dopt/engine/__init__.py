@@ -3,7 +3,7 @@
 A round passes through these classes, from the top down::
 
     Engine            has the methods that a training loop calls
-    Rounds            orders sends and applies; for gradients, GradientHalf does
+    Rounds            orders sends and applies; for gradients, GradientExchange does
     SyncRunner        runs one sync on all of its lanes
     LaneRunner        forms the message, takes the outer step, and merges the result
     Channel           keeps the codec's state, and chooses the transport
@@ -16,7 +16,7 @@ Modules, by their job:
   optimizers, and ``start`` makes the first weights equal.
 * **A round** is scheduled by ``due``, and runs through ``rounds``, ``sync_runner`` and ``lane_runner``. ``buffer_sync`` and
   ``buffer_copies`` add the module's buffers, and ``packed`` sends chosen elements only.
-* **Gradients** run through ``gradient_half`` and ``gradient_runner``. ``bucket_order``, ``unreached`` and ``hops`` decide when
+* **Gradients** run through ``gradient_exchange`` and ``gradient_runner``. ``bucket_order``, ``unreached`` and ``hops`` decide when
   a bucket moves, ``convoy`` joins small ones, and ``alarm`` spares the flags.
 * **A message** passes ``channel``, ``exchange``, ``encoder``, ``transfers``, ``received`` and ``weighted``, and is a ``flight``
   meanwhile, perhaps on a ``side_stream``. ``phased``, ``by_neighbor``, ``rounded``, ``two_levels`` and ``shared_factors`` are other
@@ -25,7 +25,7 @@ Modules, by their job:
   that they need, ``inner_steps`` lengthens the steps of Adam, and ``variates`` corrects for different data.
 * **State between steps** has one interface, in ``carried``. ``carried_syncs`` and ``channel_state`` hold that of the syncs, and
   ``resolved`` the choices that a resumed run keeps.
-* **Undone steps** are found by ``clipping``, and by ``writes`` and ``rollbacks`` from a sample of ``lines``. ``findings``
+* **Undone steps** are found by ``clipping``, and by ``writes`` and ``rollbacks`` with a ``weight_sampler``. ``findings``
   reads their results from an accelerator.
 * **The link** is fitted by ``link_fitter`` for rounds, and by ``codec_fitter`` and ``codec_ladder`` for gradients. They measure
   with ``shared_times`` and ``device_clock``.

@@ -14,7 +14,7 @@ from lightning_dopt.compress.base import Compressor
 from lightning_dopt.compress.memory import as_compressor
 from lightning_dopt.engine.build import Builder
 from lightning_dopt.engine.codec_ladder import CODECS, FOUR_BITS, CodecLadder, StepTimes
-from lightning_dopt.engine.gradient_half import GradientHalf
+from lightning_dopt.engine.gradient_exchange import GradientExchange
 from lightning_dopt.engine.masked_gradients import MaskedGradients
 from lightning_dopt.engine.shared_times import SharedTimes
 from lightning_dopt.sync.ladder import LOST
@@ -35,18 +35,19 @@ class CodecFitter(SharedTimes):
     The devices of a machine hold the same shares of the residuals on all rungs.
 
     A virtual clock knows no overlap with the backward pass. There the run takes the rung that real ranks are expected to take.
-    A mask keeps the run at four bits or more. If it begins on a low rank, ``half`` drops the gradients until the run has left that.
+    A mask keeps the run at four bits or more. If it begins on a low rank, ``gradient_exchange`` drops the gradients
+    until the run has left that.
     """
 
     key = "codec_fitter"
 
-    def __init__(self, builder: Builder, masks: MaskedGradients, half: GradientHalf) -> None:
+    def __init__(self, builder: Builder, masks: MaskedGradients, gradient_exchange: GradientExchange) -> None:
         self._gradients = [group[-1] for group in builder.gradients if group]
         self.runners = [gradients.runner for gradients in self._gradients]
         super().__init__(builder, {runner.label for runner in self.runners})
         self._travel.has_begun = self._report_travel.has_begun = self._clock.reached
         self._masks = masks
-        self._half = half
+        self._gradient_exchange = gradient_exchange
         lanes = [lane.lane for runner in self.runners for lane in runner.lanes]
         self.ladder = CodecLadder((field.shape for lane in lanes for field in lane.fields), len(lanes))
         self._steps = 0
@@ -68,7 +69,7 @@ class CodecFitter(SharedTimes):
         """Take this step's part in a measurement."""
         self._steps += 1
         self._clock.lap()
-        if self._half.has_seen_mask and self.ladder.rung > FOUR_BITS:
+        if self._gradient_exchange.has_seen_mask and self.ladder.rung > FOUR_BITS:
             self.ladder.keep_zeros()
             self._set_rung()
             # The factors have left their errors in the masked elements, too.
@@ -130,7 +131,9 @@ class CodecFitter(SharedTimes):
             self._set_rung()
 
     def _set_rung(self) -> None:
-        self._half.masks = self._masks if self.ladder.rung > FOUR_BITS and self._half.sends_requests else None
+        self._gradient_exchange.masks = (
+            self._masks if self.ladder.rung > FOUR_BITS and self._gradient_exchange.sends_requests else None
+        )
         for runner in self.runners:
             sync = copy.copy(runner.sync)
             _, memory = as_compressor(sync.codec)

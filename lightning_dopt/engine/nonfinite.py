@@ -101,21 +101,25 @@ class UsersGuard:
     """Lets the user's code see that the gradients of a rank were not finite, as DDP does. Only a step along them is refused."""
 
     def __init__(self) -> None:
-        self.may_exist: bool | None = None
+        self._may_exist: bool | None = None
         """Whether code of the user's runs between the exchange and the update; ``None`` if no driver has said so."""
         self._shown: dict[int, tuple[str, Tensor, list[Tensor]]] = {}
         """For each group of gradients, the place of a step, the flags of its ranks, and the parameters that show them."""
 
+    def expect(self, may_exist: bool | None) -> None:
+        """Note whether code of the user's runs between the next exchange and its update."""
+        self._may_exist = may_exist
+
     @property
     def advice(self) -> str:
         """What to do instead. Most strategies have no option for it."""
-        if self.may_exist is None:
+        if self._may_exist is None:
             return "Plan(on_nonfinite='skip') continues without such steps"
         return "To skip such steps, clear the gradients before the update, as in on_before_optimizer_step"
 
     def comes_first(self, flags: Tensor) -> bool:
         """Return whether :meth:`show` takes the place of an immediate refusal."""
-        return self.may_exist is not None and (self.may_exist or flags.is_cpu)
+        return self._may_exist is not None and (self._may_exist or flags.is_cpu)
 
     def begin(self, group: int) -> None:
         """Begin the exchange of a group of gradients."""

@@ -6,7 +6,7 @@ from functools import cached_property
 
 from lightning_dopt.comm.leave_out import LeaveOut
 from lightning_dopt.engine.assembly import EngineAssembly
-from lightning_dopt.engine.gradient_half import GradientHalf
+from lightning_dopt.engine.gradient_exchange import GradientExchange
 from lightning_dopt.engine.sync_runner import lanes_of, of_parameters
 
 _LOOKAHEAD = 100_000
@@ -67,15 +67,15 @@ class EngineOutlook(EngineAssembly):
         return all(s.topology.is_mean(self.world.size) or s.when.at_end or s.when.measured for s in syncs)
 
     @property
-    def agreement_requests(self) -> LeaveOut | GradientHalf | None:
+    def agreement_requests(self) -> LeaveOut | GradientExchange | None:
         """The object through which a rank asks all others for an agreement, such as on written weights.
 
         The request travels with the messages of a round. ``None`` if this plan's messages have no room for it.
         """
         if self.world.leave_out is not None:
             return self.world.leave_out
-        if self.half.sends_requests:
-            return self.half
+        if self.gradient_exchange.sends_requests:
+            return self.gradient_exchange
         return None
 
     @property
@@ -132,7 +132,9 @@ class EngineOutlook(EngineAssembly):
         timing = self.world.leave_out
         if timing is None:
             return False
-        has_unsent_work = bool(self.half.late.kept) or any(lane.late is not None for lane in lanes_of(self.runners))
+        has_unsent_work = bool(self.gradient_exchange.late.kept) or any(
+            lane.late is not None for lane in lanes_of(self.runners)
+        )
         if not has_unsent_work:
             return False
         round_steps = self.plan.syncs[0].when.period or 1

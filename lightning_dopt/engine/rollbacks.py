@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from lightning_dopt.engine.carried import Carried
 from lightning_dopt.engine.findings import Findings
-from lightning_dopt.engine.lines import WeightSample, values
+from lightning_dopt.engine.weight_sampler import WeightSample, values
 from lightning_dopt.engine.writes import ROUTINE, Writes
 
 _FIRST = 0.5
@@ -102,9 +102,9 @@ class Rollbacks(Writes, Carried):
         self._forget(names)
 
     def _changed(self, before: Any, now: Any) -> set[str]:
-        assert self._lines is not None
-        differs = (values(before) != values(now)).cpu()[: sum(self._lines.lengths)]
-        parts = torch.split(differs, self._lines.lengths)
+        assert self._sampler is not None
+        differs = (values(before) != values(now)).cpu()[: sum(self._sampler.lengths)]
+        parts = torch.split(differs, self._sampler.lengths)
         return {name for name, part in zip(self._names, parts, strict=True) if part.any()}
 
     def hold(self) -> None:

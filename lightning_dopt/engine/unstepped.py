@@ -29,7 +29,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from lightning_dopt._utils import later
-from lightning_dopt.engine.lines import Lines, WeightSample, known_equal, values
+from lightning_dopt.engine.weight_sampler import WeightSample, WeightSampler, known_equal, values
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.plan import Plan
 
@@ -286,9 +286,9 @@ class _Sample:
         addresses = [tensor.data_ptr() for tensor in self.tensors.values()]
         if addresses != self._addresses:
             self._addresses = addresses
-            self._lines = Lines(list(self.tensors.values()))
+            self._sampler = WeightSampler(list(self.tensors.values()))
             self._ends = None
-        return self._lines.take()
+        return self._sampler.take()
 
     def differences(self) -> Tensor | None:
         """Return how many elements of each tensor differ from those taken; ``None`` if none is known to."""
@@ -300,6 +300,6 @@ class _Sample:
         if now.shape != before.shape:
             return None
         if self._ends is None:
-            self._ends = torch.tensor([0, *self._lines.lengths], device=now.device).cumsum(0)
+            self._ends = torch.tensor([0, *self._sampler.lengths], device=now.device).cumsum(0)
         counts = torch.nn.functional.pad((now != before).cumsum(0), (1, 0))
         return counts.index_select(0, self._ends).diff()

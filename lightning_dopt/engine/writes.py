@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_dopt.engine.lines import Lines, WeightSample, known_equal, values
+from lightning_dopt.engine.weight_sampler import WeightSample, WeightSampler, known_equal, values
 
 ROUTINE = 16
 """Steps within which a second in-place operation on the weights makes it a part of training, such as a clamp."""
@@ -26,7 +26,7 @@ class Writes:
     """Looks at the weights between two optimizer steps. Only :meth:`was_written` waits for a device.
 
     Version counters and addresses show in-place operations and ``p.data = x``. They show neither ``p.data[k] = x`` nor the size of
-    a change, so there is also a sample, :class:`~lightning_dopt.engine.lines.Lines`. Constraints that follow every step are a
+    a change, so there is also a sample from a :class:`WeightSampler`. Constraints that follow every step are a
     part of training, and must not count. So a write is
 
     * after :data:`ROUTINE` steps in which counters and addresses have shown nothing: a single in-place operation on a tensor, or
@@ -42,7 +42,7 @@ class Writes:
     def __init__(self, parameters: Iterable[Tensor], optimizers: int = 1) -> None:
         self._parameters: list[Any] = list(parameters)
         self._sharded = any(hasattr(p, "to_local") for p in self._parameters)
-        self._lines: Lines | None = None
+        self._sampler: WeightSampler | None = None
         self._addresses: list[int] = []
         self._versions: list[int] = []
         self._last: WeightSample | None = None
@@ -137,11 +137,11 @@ class Writes:
             with torch.no_grad():
                 parts = [p.to_local() if hasattr(p, "to_local") else p for p in parts]
         addresses = list(map(Tensor.data_ptr, parts))
-        if self._lines is None or addresses != self._addresses:
-            # The old lines are views of the old memory.
-            self._lines = Lines(parts)
+        if self._sampler is None or addresses != self._addresses:
+            # The old sampler has views of the old memory.
+            self._sampler = WeightSampler(parts)
             self._addresses = addresses
-        return self._lines.take()
+        return self._sampler.take()
 
 
 def _has_single_operation(before: list[int], now: list[int]) -> bool:

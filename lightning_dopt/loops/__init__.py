@@ -2,12 +2,11 @@
 
 ``run.py`` has :class:`Run`, the object that a loop talks to. ``fabric.py`` and ``hugging_face.py`` create one, and call it for the
 user. ``site.py`` has its subclass for a hosted run or a bucket.
-A run delegates to these modules, which know only its base class in ``state.py``:
+A run translates the calls into those of a ``Replica`` (``strategies/base/``).
+It also delegates to these modules, which know only its base class in ``state.py``:
 
 * ``startup.py`` checks the arguments and connects the ranks.
-* ``steps.py`` finds the optimizer steps of the loop.
-* ``agreement.py`` checks that all ranks make the same calls.
-* ``mean_model.py`` swaps the mean model in and out.
+* ``steps.py`` finds the optimizer steps of the loop, and ``updates.py`` the weights that they train.
 * ``order.py`` gives loaders their machine's order, and ``same_batches.py`` warns if machines read the same batches.
 * ``saving.py`` writes and reads checkpoints.
 * ``early_saves.py`` saves after SIGTERM, or after the loss of other machines.

@@ -102,7 +102,7 @@ def test_used_and_kept_gradients_are_all_that_were_computed(codec: Any) -> None:
     kept_steps = 0
     for _ in range(20):
         run.run(1)
-        kept = [engine.half.late.kept.get("x", torch.zeros(4, 3)) for engine in run.engines]
+        kept = [engine.gradient_exchange.late.kept.get("x", torch.zeros(4, 3)) for engine in run.engines]
         residuals = [gradient_memory(e)["residual"].view(4, 3) for e in run.engines] if codec is not None else []
         used = run.optimizers[0].used  # type: ignore[attr-defined]
         torch.testing.assert_close(used + sum(kept) + sum(residuals), run.computed, rtol=0, atol=1e-12)

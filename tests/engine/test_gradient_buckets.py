@@ -118,7 +118,7 @@ def speaking(world: ProcessGroupWorld, watch: bool) -> tuple[Tensor, list[int], 
     for step in range(12):
         opt.zero_grad()
         x = torch.randn(8, 16, generator=torch.Generator().manual_seed(100 * step + world.rank))
-        engine.half.asks = step == 8 and world.rank == 0
+        engine.gradient_exchange.asks = step == 8 and world.rank == 0
         if watch:
             engine.watch_gradients()
         skip = step == 4 and world.rank == 1
@@ -126,8 +126,8 @@ def speaking(world: ProcessGroupWorld, watch: bool) -> tuple[Tensor, list[int], 
         engine.run(engine.on_gradients())
         opt.step()
         engine.run(engine.after_step())
-        heard.append(engine.half.asked)
-        engine.half.asked = False
+        heard.append(engine.gradient_exchange.asked)
+        engine.gradient_exchange.asked = False
     engine.close()
     del world.all_reduce_max  # type: ignore[attr-defined]
     return torch.cat([p.detach().flatten() for p in parameters.values()]), flags, heard
@@ -149,14 +149,14 @@ def unwatched_after_quiet(world: ProcessGroupWorld) -> bool:
     engine = Engine(PLANS["exact"], dict(model.named_parameters()), world)
     for step in range(5):
         model.zero_grad()
-        engine.half.asks = step == 4 and world.rank == 0
+        engine.gradient_exchange.asks = step == 4 and world.rank == 0
         if step < 4:
             engine.watch_gradients()
         model(torch.ones(8, 16)).square().mean().backward()
         engine.run(engine.on_gradients())
         engine.run(engine.after_step())
     engine.close()
-    return engine.half.asked and all(bool(p.grad.isfinite().all()) for p in model.parameters())
+    return engine.gradient_exchange.asked and all(bool(p.grad.isfinite().all()) for p in model.parameters())
 
 
 def test_a_step_that_is_not_watched_raises_no_alarm(ranks: Ranks) -> None:

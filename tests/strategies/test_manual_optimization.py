@@ -7,7 +7,7 @@ from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 import lightning_dopt as dopt
-from lightning_dopt.strategies.replica.rhythm import PATIENCE, Rhythm
+from lightning_dopt.strategies.replica.step_history import PATIENCE, StepHistory
 from tests.support import manual_modules as modules
 from tests.support.hosted_scripts import hosted
 from tests.support.nodes import LastWeights, listening, place
@@ -32,12 +32,12 @@ def fit(kind, strategy, nodes=1, path=None, callbacks=(), **options):
 
 def counted(batches):
     """The batches that count as steps. A letter says who steps: the counting optimizer, another one, or none (discarded)."""
-    rhythm = Rhythm()
+    step_history = StepHistory()
     counts = ""
     for batch in batches:
         if batch == "c":
-            rhythm.stepped()
-        is_step = batch == "c" or (rhythm.counts_others() if batch == "o" else rhythm.is_skip(batch == "d"))
+            step_history.stepped()
+        is_step = batch == "c" or (step_history.counts_others() if batch == "o" else step_history.is_skip(batch == "d"))
         counts += "x" if is_step else "."
     return counts
 

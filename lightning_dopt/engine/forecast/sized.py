@@ -23,7 +23,7 @@ from lightning_dopt.engine.due import Due
 from lightning_dopt.engine.flight import Flight
 from lightning_dopt.engine.forecast.in_flight import LONG_RUN, in_flight, of_replica_step
 from lightning_dopt.engine.forecast.world import AllMachines, AllRanks
-from lightning_dopt.engine.gradient_half import GradientHalf
+from lightning_dopt.engine.gradient_exchange import GradientExchange
 from lightning_dopt.engine.gradient_runner import GradientRunner
 from lightning_dopt.engine.lane_runner import LaneRunner
 from lightning_dopt.engine.link_fitter import LinkFitter
@@ -228,7 +228,7 @@ class _NoCopy(FlatGradients):
         pass
 
 
-class _SizedHalf(GradientHalf):
+class _SizedExchange(GradientExchange):
     """Gradients without contents."""
 
     @override
@@ -308,7 +308,7 @@ class SizedEngine(Engine):
     codec_fitter_class = _SizedCodecFitter
     due_class = _SizedDue
     fitter_class = _SizedFitter
-    half_class = _SizedHalf
+    gradient_exchange_class = _SizedExchange
     shares_start = False
 
     def __init__(
@@ -337,7 +337,7 @@ class SizedEngine(Engine):
         # Corrections send no bytes, so they do not run. They are kept to count their memory.
         self._bound = self.corrections
         self.corrections = []
-        self.half.corrections = []
+        self.gradient_exchange.corrections = []
         once = all(correction.passes == 1 for correction in self._bound)
         self.has_second_pass = not once or bool(self.between)
         # A sync may use the buckets of an earlier one.
@@ -397,7 +397,7 @@ class SizedEngine(Engine):
     def _undo_copies(self) -> int:
         """Bytes of the copies to which channels return after a damaged message or a skipped step."""
         may_skip = []
-        if self.half.on_nonfinite == "skip" and not self._bound:
+        if self.gradient_exchange.on_nonfinite == "skip" and not self._bound:
             may_skip = [gradient.runner for gradient in self.gradients[0]]
         nbytes = 0
         for runner in self.all_runners:

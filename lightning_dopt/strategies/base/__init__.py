@@ -17,13 +17,15 @@ Modules, by their job:
 * **Options** are declared in ``keywords``, and checked by ``options`` and ``ddp_options``. ``replicas`` has the defaults of names.
 * **The plan that runs** comes from ``settle``, with ``clipping`` and ``embeddings``.
 * **Before training**, ``start`` makes the weights equal. ``checks``, ``facts``, ``inputs`` and ``outer_momentum`` refuse and warn.
+* **The life of a replica** in any loop is in ``replica``.
 * **A step** is run by ``driver``, on a ``loop`` with its ``optimizers``. ``step_hooks`` finds the steps of other code, and
   ``two_passes`` repeats a batch. ``_private_ddp`` and ``_private_dynamo`` stand in for DDP's wrapper.
 * **Learning rates** follow the share of a run that is done, by ``schedules``, ``step_schedulers`` and ``lengths``.
-* **Changes by the user's code** are followed by ``written`` and ``weight_copies``. ``safety_net`` and ``user_collectives`` warn of
-  those that no plan can follow.
-* **Ranks agree** between steps by ``flags``, and on rank 0's clock by ``time_limits``.
-* **The consensus model** is computed by ``consensus`` or taken from ``anchor_model``, and ``weights`` swaps it in.
+* **Changes by the user's code** are followed by ``written``, ``weight_copies``, ``changes`` and ``freezing``. ``safety_net`` and
+  ``user_collectives`` warn of those that no plan can follow.
+* **Ranks agree** between steps in ``agreement``, which sends ``flags`` and compares ``places``. They agree on rank 0's clock by
+  ``time_limits``.
+* **The consensus model** is computed by ``mean_model`` or taken from ``anchor_model``, and ``weights`` swaps it in.
 * **Metrics and lines** come from ``meter``, ``log_rows``, ``method_notices``, ``step_samples`` and ``gain``. Callbacks measure
   with ``measured``, ``losses`` and ``copied``.
 """

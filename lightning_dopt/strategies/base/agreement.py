@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 
 from lightning_dopt.comm.leave_out import LeaveOut
-from lightning_dopt.engine.gradient_half import GradientHalf
+from lightning_dopt.engine.gradient_exchange import GradientExchange
 from lightning_dopt.processes.watch import Watch
 from lightning_dopt.strategies.base.changes import Changes
 from lightning_dopt.strategies.base.driver import LoopDriver
@@ -138,7 +138,7 @@ class Agreement:
             wait = self._start(place, follows)
             wait()
 
-    def _start_on_request(self, trainable_changed: bool, requests: LeaveOut | GradientHalf) -> Pending:
+    def _start_on_request(self, trainable_changed: bool, requests: LeaveOut | GradientExchange) -> Pending:
         """Agree only after a round in which a rank has asked for it. The request travels with what is sent anyway."""
         requests.asks = trainable_changed or self.driver.writes.was_written()
 

@@ -10,6 +10,7 @@ from torch import nn
 from lightning_dopt._utils.names import plain_name
 from lightning_dopt._utils.patch import ignore
 from lightning_dopt.engine import Engine
+from lightning_dopt.flat.layouts import conform_states
 from lightning_dopt.strategies.base.agreement import Agreement, Ranks
 from lightning_dopt.strategies.base.changes import Changes
 from lightning_dopt.strategies.base.driver import LoopDriver
@@ -81,6 +82,12 @@ class Replica:
 
     # ------------------------------------------------------------------ start
 
+    def follow_layouts(self) -> None:
+        """Follow layouts that hooks have given the weights, also in the states that optimizers have loaded. Not collective."""
+        self.engine.flat.reclaim()
+        self.engine.flat.hand_back()
+        conform_states(self._loop.optimizers)
+
     def begin(self) -> None:
         """Before the first step, follow what the user's code has done to the module: loaded weights, frozen or new layers."""
         self.has_begun = True
@@ -129,7 +136,7 @@ class Replica:
     def average_strays(self) -> None:
         """Give the ranks that must stay equal the mean of those gradients that the plan does not have."""
         strays = self.freezing.take_strays()
-        if strays and (ranks := self.driver.net.equal_ranks()) is not None:
+        if strays and (ranks := self.driver.safety_net.equal_ranks()) is not None:
             self.engine.run(average_gradients(strays, ranks, self.engine.all_runners[0].label))
 
     def look_for_writes(self) -> None:

@@ -11,7 +11,7 @@ from torch import Tensor
 from lightning_dopt._utils import later, user_code
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.engine import Engine
-from lightning_dopt.engine.lines import Lines, values
+from lightning_dopt.engine.weight_sampler import WeightSampler, values
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.sync.two_levels import keeps_replicas_equal
 
@@ -46,7 +46,7 @@ class SafetyNet:
             self._first = (engine.step, self._sample(), _gradient_bytes(engine))
 
     def _sample(self) -> Tensor:
-        return values(Lines(list(self._engine().parameters.values())).take())
+        return values(WeightSampler(list(self._engine().parameters.values())).take())
 
     # ------------------------------------------------------------------ ranks that must be equal
 
@@ -119,11 +119,11 @@ def _differ(one: Tensor, other: Tensor) -> bool:
 def _apart(engine: Engine, ranks: World) -> Comm[Tensor]:
     """Return for each parameter whether it differs between the ranks. That takes eight bytes for each."""
     parameters = list(engine.parameters.values())
-    lines = Lines(parameters)
-    sample = values(lines.take()).float().nan_to_num(0.0, 0.0, 0.0)
-    parts = torch.split(sample, lines.lengths)
+    sampler = WeightSampler(parameters)
+    sample = values(sampler.take()).float().nan_to_num(0.0, 0.0, 0.0)
+    parts = torch.split(sample, sampler.lengths)
     # The gradients of a softmax sum to zero, so a plain sum of its weights would show nothing.
-    weights = torch.arange(max(lines.lengths), device=sample.device).float().square().sin()
+    weights = torch.arange(max(sampler.lengths), device=sample.device).float().square().sin()
     sums = torch.stack([(part * weights[: len(part)]).sum() for part in parts])
     sizes = torch.stack([part.norm() for part in parts])
     label = engine.all_runners[0].label

@@ -312,7 +312,7 @@ class BaseStrategy(RankFiles):
         if self._watch is not None:
             self._watch.raise_if_cut_off(self._step)
         if self.driver is not None:
-            self.driver.net.before_batch()
+            self.driver.safety_net.before_batch()
         if self.resumed_schedulers is not None:
             self.resumed_schedulers.before_manual_batch()
         # Scripts set these before training, or in each step.

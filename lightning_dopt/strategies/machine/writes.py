@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from torch import Tensor
 
 from lightning_dopt.engine import writes
-from lightning_dopt.engine.lines import WeightSample
+from lightning_dopt.engine.weight_sampler import WeightSample
 
 
 class SiteWrites(writes.Writes):

@@ -41,7 +41,7 @@ class Fit:
             check_module(strategy.pace, module)
         self.driver = driver = _driver_of(strategy)
         is_manual = strategy._follows_any_step and not module.automatic_optimization
-        self.rhythm = self._checkpoints.restored_rhythm() if is_manual else None
+        self.step_history = self._checkpoints.restored_step_history() if is_manual else None
         """Under manual optimization, the history of the counting optimizer."""
         self.pacer = None if strategy.pace is None else Pacer(strategy.pace, driver.engine)
         self.logged: LoggedValues | None = None
@@ -59,7 +59,7 @@ class Fit:
             self.replica,
             self.driver,
             UserCollectives(strategy.plan, strategy.world_size, strategy.machines.size),
-            rhythm=self.rhythm,
+            step_history=self.step_history,
             pacer=self.pacer,
             measure_every=strategy.measure_every,
             follows_any_step=strategy._follows_any_step,

@@ -41,7 +41,7 @@ from lightning_dopt.strategies.base.freezing import Freezing
 from lightning_dopt.strategies.base.optimizers import parameters_of
 from lightning_dopt.strategies.base.step_hooks import StepHooks
 from lightning_dopt.strategies.replica.backward import BackwardPasses, Witness
-from lightning_dopt.strategies.replica.rhythm import Rhythm
+from lightning_dopt.strategies.replica.step_history import StepHistory
 from lightning_dopt.sync.two_levels import keeps_replicas_equal
 
 
@@ -65,7 +65,7 @@ class ManualSteps(StepHooks):
 
     Args:
         driver: Has the engine. A new engine needs a new object.
-        rhythm: Outlasts the engine.
+        step_history: Outlasts the engine.
         count: Runs the syncs that are due after a step.
         passes: Averages the gradients.
         freezing: Is told of the weights that ``training_step`` freezes and thaws.
@@ -74,10 +74,15 @@ class ManualSteps(StepHooks):
     driver: PlanDriver
 
     def __init__(
-        self, driver: PlanDriver, rhythm: Rhythm, count: Callable[[], None], passes: BackwardPasses, freezing: Freezing
+        self,
+        driver: PlanDriver,
+        step_history: StepHistory,
+        count: Callable[[], None],
+        passes: BackwardPasses,
+        freezing: Freezing,
     ) -> None:
         super().__init__(driver)
-        self._rhythm = rhythm
+        self._step_history = step_history
         self._count = count
         self._passes = passes
         self._freezing = freezing
@@ -110,7 +115,7 @@ class ManualSteps(StepHooks):
         self._ready.clear()
         skipped, self._skipped = self._skipped, None
         if skipped is not None and skipped.is_unchanged:
-            self._rhythm.accumulates()
+            self._step_history.accumulates()
         self._passes.before_backward(loss)
 
     # ------------------------------------------------------------------ steps
@@ -189,9 +194,9 @@ class ManualSteps(StepHooks):
         may_have_moved = self._looks_for_updates and batch.has_backward
         has_moved = may_have_moved and self._versions != _versions(self._planned)
         if batch.has_counted:
-            self._rhythm.stepped()
+            self._step_history.stepped()
         elif batch.has_stepped:
-            if self._rhythm.counts_others():
+            if self._step_history.counts_others():
                 self._count()
         elif batch.other is not None or has_moved:
             self._count_own_update(batch.other)
@@ -212,7 +217,7 @@ class ManualSteps(StepHooks):
         if not (plan.pools or any(correction.directs for correction in plan.corrections)):
             self.driver.writes.stepped()
             self._count()
-        elif self._rhythm.counts_others():
+        elif self._step_history.counts_others():
             update = "an update by hand" if optimizer is None else f"a further {type(optimizer).__name__}"
             raise RefusalError(
                 f"{update} trains the weights, but this strategy replaces the step of the optimizers from "
@@ -223,7 +228,7 @@ class ManualSteps(StepHooks):
         """Take part in the exchange of a step that this replica has left out, and that others may have taken."""
         driver = self.driver
         has_discarded = batch.has_backward and all(parameter.grad is None for parameter in self._planned)
-        is_skip = self._rhythm.is_skip(has_discarded)
+        is_skip = self._step_history.is_skip(has_discarded)
         if not (is_skip and counts_skipped_steps(driver.engine)):
             return
         self._skipped = Witness.among(self._planned)

@@ -137,7 +137,7 @@ class ShardEngine(Engine):
             gradient = self.whole[name].grad
             self.parameters[name].grad = None if gradient is None else gradient.to_local()
         # The results are copied into the sharded gradients below.
-        self.half.hand_over(Handover.VIEWS)
+        self.gradient_exchange.hand_over(Handover.VIEWS)
         yield from super().on_gradients(scale, group)
         for name in names:
             parameter, result = self.whole[name], self.parameters[name].grad

@@ -14,7 +14,7 @@ PATIENCE = 8
 
 
 @dataclass
-class Rhythm:
+class StepHistory:
     """The history of the counting optimizer, as plain data for checkpoints."""
 
     first_steps: int | None = 0

@@ -19,8 +19,8 @@ WeightSample = Tensor | tuple[bytes, torch.dtype]
 """The sampled elements. On the host they may be raw bytes with their dtype, which are faster to take and to compare."""
 
 
-class Lines:
-    """A line of elements along each axis of each tensor. Their order does not depend on where and how the tensors lie.
+class WeightSampler:
+    """Takes a line of elements along each axis of each tensor. Their order does not depend on where and how the tensors lie.
 
     Args:
         tensors: They must stay in their memory.

@@ -1,4 +1,4 @@
-"""The half of a step before the optimizer: gradients are corrected, sent, and replaced by what comes back.
+"""The part of a step before the optimizer: gradients are corrected, sent, and replaced by what comes back.
 
 Besides gradients, ranks exchange **flags**, one byte each, in one small all-reduce: for every rank whether its gradients are not
 finite, whether its set of parameters with a gradient has changed, whether it asks the others to agree on something (a write,
@@ -75,10 +75,10 @@ class _Agreed:
     present: list[bool] | None = None
     """Which parameters had a gradient on this rank."""
     used: list[bool] | None = None
-    """Which parameters had a gradient on some rank, see :meth:`GradientHalf.used`."""
+    """Which parameters had a gradient on some rank, see :meth:`GradientExchange.used`."""
 
 
-class GradientHalf:
+class GradientExchange:
     """Corrects, checks and exchanges gradients, between backward and the optimizer's update.
 
     Args:
@@ -105,7 +105,7 @@ class GradientHalf:
         between: Sequence[SyncRunner],
         averages_first: bool = False,
     ) -> None:
-        self._machine: GradientHalf | None = None
+        self._machine: GradientExchange | None = None
         """Takes the mean within the machine, if that comes first."""
         if averages_first:
             means = [group[:1] for group in runners]
