@@ -181,7 +181,7 @@ def _rows(file: File, table: Table, rest: Iterable[str], keep_spaces: bool) -> I
         for cells in reader:
             if _look_like_rows(row, table):
                 doubt = doubt or f"{file}, line {number}: quotes join {len(row)} lines that look like rows into one"
-            elif not needs_quotes:
+            elif not needs_quotes and '"' in row[0]:
                 # Such a cell shows that the file's writer has put the quotes there.
                 needs_quotes = len(row) > 1 or table.delimiter in "".join(cells)
             repeats = (
@@ -190,7 +190,7 @@ def _rows(file: File, table: Table, rest: Iterable[str], keep_spaces: bool) -> I
                 and cells[0].strip() == table.header[0]
                 and [c.strip() for c in cells] == table.header
             )
-            if "".join(cells).strip() and not repeats:
+            if any(map(str.strip, cells)) and not repeats:
                 yield number, _with_spaces(cells, row, table.delimiter) if keep_spaces else cells
             row.clear()
             number = table.line + reader.line_num + 1

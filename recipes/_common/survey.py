@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from .splits import split_of
@@ -57,6 +56,9 @@ class Survey:
         self._words = re.compile("|".join(re.escape(_letters(word)) for word in words) or "$^")
         self._seen: set[str] = set()
         self._dropped: set[str] = set()
+        self._header: tuple[tuple[str, ...], int] = ((), 0)
+        self._followed: list[str] = []
+        """The columns of the last row that are still counted. Most rows have the same."""
         self._filled: defaultdict[str, int] = defaultdict(int)
         # Each row has a hash, so equal sums mean equal rows.
         self._sums: defaultdict[str, Counter[str]] = defaultdict(Counter)
@@ -71,7 +73,10 @@ class Survey:
 
     def add(self, row: Mapping[str, Any]) -> None:
         """Count the values of a further row."""
-        followed = {name: row[name] for name in filterfalse(self._dropped.__contains__, row)}
+        if (header := (tuple(row), len(self._dropped))) != self._header:
+            self._header = header
+            self._followed = [name for name in row if name not in self._dropped]
+        followed = {name: row[name] for name in self._followed}
         if not self._seen.issuperset(followed):
             self._seen.update(name for name, value in followed.items() if not isinstance(value, dict))
         cells = cells_of(followed)

@@ -57,7 +57,7 @@ class Division:
         self._each_row(survey.add)
         self.present = list(survey.counts)
         names = {normalized(name): name for name in (*survey.empty, *survey.counts)}
-        self.columns.present = [normalized(name) for name in self.present]
+        self.columns.present = set(map(normalized, self.present))
         used = [names[name] for name in self.columns.fit(names)]
         if used and len(used) < len(self.columns.names or ()):
             raise InputError(f"{source}: {self.columns.lacking(names.values())}")

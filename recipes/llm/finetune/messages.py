@@ -31,6 +31,7 @@ _PYTHON_ROLE = re.compile(rf"'({'|'.join(_ROLE_KEYS)})':\s*'({'|'.join(_ROLES)})
 class Number(float):
     """A number of JSON that keeps its spelling: the answer ``1.10`` is not ``1.1``."""
 
+    __slots__ = ("spelling",)  # a row may have thousands
     spelling: str
 
     def __new__(cls, spelling: str) -> Number:

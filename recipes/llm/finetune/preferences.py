@@ -35,7 +35,7 @@ def _word(value: Any) -> str:
 
 def has_pairs(names: Iterable[str]) -> bool:
     """Check for a column of rejected answers."""
-    return any("rejected" in normalized(name) for name in names)
+    return "rejected" in " ".join(names).lower()
 
 
 def chosen_column(names: Iterable[str]) -> str:

@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import length_hint
 from pathlib import Path
 from typing import Any
 
@@ -118,7 +119,7 @@ class Columns:
         """For each column, the rows that have taken its value."""
         self.doubts: Counter[str] = Counter()
         """The number of rows by what may not be meant in them. Each key continues "12 row(s)"."""
-        self.present: list[str] = []
+        self.present: set[str] = set()
         """The columns that have values in any row for training, so that advice suits all rows."""
         self._unused: dict[str, _Unused] = {}
 
@@ -131,10 +132,9 @@ class Columns:
     def note_unused(self, cells: Mapping[str, Any], inputs: Sequence[str], used: list[str]) -> None:
         """Count the unused cells of a row that have a longer text than its inputs, and do not repeat them."""
         length = sum(map(len, inputs))
-        # Rows may have thousands of numbers, so a column counts from its first long cell on.
-        long = [
-            name for name, cell in cells.items() if type(cell) is list or (type(cell) is str and len(cell) > length)
-        ]
+        # Rows may have thousands of numbers, so a column counts from its first long text on, and most rows need no loop.
+        may_have_text = max(map(length_hint, cells.values())) > length or list in map(type, cells.values())
+        long = [name for name, cell in cells.items() if _is_long(cell, length)] if may_have_text else []
         for name in dict.fromkeys([*long, *filter(cells.__contains__, (*_PASSAGES, *self._unused))]):
             key, text = normalized(name), _joined(cells[name])
             if key in used or key in self._no_inputs or "rejected" in key or is_empty(text):
@@ -162,8 +162,8 @@ class Columns:
         """Return the value of ``--data.columns`` that gives the same prompts as the usual names do."""
         if len(chosen) != 2:
             return list(chosen)
-        present = {*spellings(tuple(names)), *self.present}
-        return [chosen[0], *(name for name in _following(chosen[0]) if name in present), chosen[1]]
+        own = spellings(tuple(names))
+        return [chosen[0], *(name for name in _following(chosen[0]) if name in own or name in self.present), chosen[1]]
 
     @property
     def positions(self) -> list[int]:
@@ -349,6 +349,11 @@ class _Cells:
             self.taken.append(name)
             refuse_python_messages(self.left[name], name)
         return self.left.pop(name, None)
+
+
+def _is_long(cell: Any, length: int) -> bool:
+    """Check for a list, or for words with more characters than ``length``."""
+    return type(cell) is list or (type(cell) is str and len(cell) > length and bool(_WORDS.search(cell)))
 
 
 def _following(prompt: str) -> list[str]:
