@@ -91,8 +91,6 @@ def test_pairs_and_the_names_of_numbered_classes() -> None:
     ("content", "said"),
     [
         ('{"text": "a", "label": ["x", "y"]}', "has several labels"),
-        ('{"text": "a", "label": 0.25}', "has the fraction 0.25"),
-        ('{"text": "a", "label": "2.5E-01"}', "has the fraction 2.5E-01"),
         ('{"text": "a", "stars": 1}', "the columns are 'text', 'stars'; expected 'text' and 'label'"),
         ('"a"', "a row must be an object"),
     ],

@@ -24,7 +24,7 @@ from ..._common.data_sharing import PAD, gather
 from ..._common.errors import InputError
 from ..._common.given_classes import spelled
 from ..._common.labels import as_declared, common_order, label_name
-from ..._common.wording import listed, option, warn
+from ..._common.wording import listed, warn
 from ..finetune import files, preview, rows
 from ..finetune.data import TextData
 from ..finetune.dataset import Split
@@ -232,12 +232,6 @@ class LabeledTexts(TextData):
         declared = self._as_declared()
         of_rank = list(train), dict(val), [], given, not self._documents
         ranks = [RankClasses(*rank) for rank in gather(self.trainer, of_rank)]
-        are_free = trains and given is None and not declared and any(rank.has_cells for rank in ranks)
-        are_distinct = len(counts) > max(20, counts.total() / 2)
-        if are_free and are_distinct and self.columns.names is None:
-            used = option("columns", list(self.train.examples.about["used"]))
-            advice = f"if they are, pass {used}; if not, name other columns there"
-            raise InputError(f"{len(counts):,} classes in {counts.total():,} examples may be no labels; {advice}")
         self.classes, notes = agree(ranks, trains, declared)
         if given is None and len(counts) < 2:
             raise InputError(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -13,7 +12,7 @@ from lightning_dopt.errors import RefusalError
 
 from ..._common.data_sets.formats import class_names
 from ..._common.errors import InputError
-from ..._common.labels import as_number, label_name, single_label
+from ..._common.labels import label_name, single_label
 from ..._common.wording import option
 from ..finetune import preferences
 from ..finetune.messages import as_text, is_empty, normalized, spellings
@@ -60,7 +59,6 @@ LABELS = (
     "is_duplicate",
     "quality",
 )
-_FRACTION = re.compile(r"-?0[.,]\d+")
 
 
 @lru_cache(maxsize=16)
@@ -141,9 +139,10 @@ class LabeledColumns(Columns):
             return None
         if not isinstance(row, dict):
             raise RefusalError(f"a row must be an object with a 'text' and a 'label', not {str(row)[:60]!r}")
-        if not (chosen := self.fit(row)):
+        names = tuple(row)
+        if not (chosen := self.fit(names)):
             raise ColumnsError(self.lacking(row))
-        spelled = spellings(tuple(row))
+        spelled = spellings(names)
         for name in chosen:
             self.used[name] += 1
         texts = [as_text(row[spelled[name]], repr(name)).strip() for name in chosen[:-1]]
@@ -156,7 +155,4 @@ class LabeledColumns(Columns):
         if column in self._classes and isinstance(value, int):
             names = self._classes[column]
             return names[value] if 0 <= value < len(names) else ""  # -1 means that it has none
-        name = label_name(as_text(value, repr(column)))
-        if _FRACTION.fullmatch(as_number(name)):
-            raise RefusalError(f"{column!r} has the fraction {name}; it must be the name or the number of a class")
-        return name
+        return label_name(as_text(value, repr(column)))
