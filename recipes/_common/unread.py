@@ -1,7 +1,6 @@
 """Find the files in and next to the data that may list its splits, although no reader has followed them.
 
-A file next to the data may belong to any other set. It counts only if its entries are paths of these very files, or if
-the lists there have distinctive names of nearly all of them, and little else.
+A file next to the data may belong to any other set. It counts only if its entries are paths of these very files.
 """
 
 from __future__ import annotations
@@ -10,10 +9,8 @@ import glob
 import os
 import re
 import unicodedata
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from functools import cached_property
-from itertools import filterfalse
 from pathlib import Path
 
 from lightning_dopt.files import FileError, read_bytes, suffix
@@ -33,9 +30,6 @@ _OF_SPLITS = re.compile(
     rf"(?i)(train|val|valid|test|data|dataset|list|eval|[\W_])*(splits?|partitions?|(set|test|val|valid)[\W_]?({_LIST}))[\W_\d]*"
 )
 _WORD = re.compile(r"""[^\s,;:"'[\]{}]*\w""")
-_PLAIN = re.compile(r"[-+\d.,]+|[^\d_.]*")
-"""Matches bare numbers and plain words."""
-_NEARLY_ALL = 0.9
 _SAMPLE = 2_000_000
 """The bytes of a file that tell what it lists."""
 _MOST = 200
@@ -68,16 +62,8 @@ class Paths:
         inner = (name.split("/") for name in self._names if name.count("/") > 1)
         return {"/".join(parts[start:]) for parts in inner for start in range(1, len(parts) - 1)}
 
-    @cached_property
-    def _distinctive(self) -> dict[str, str]:
-        """The file of each name or stem that only one has, unless that is plain."""
-        counts = Counter(file.rpartition("/")[2] for file in self._files)
-        pairs = [(key, name) for name in counts for key in {name, name.rpartition(".")[0]}]
-        uses = Counter(key for key, _ in pairs)
-        return {key: name for key, name in pairs if uses[key] == counts[name] == 1 and not _PLAIN.fullmatch(key)}
-
     def __contains__(self, entry: str) -> bool:
-        path = _as_path(entry)
+        path = unicodedata.normalize("NFC", entry).casefold().replace("\\", "/").strip().removeprefix("./").lstrip("/")
         paths = {path, f"/{path}".partition(f"/{self._top}/")[2]}
         return not self._names.isdisjoint(paths) or ("/" in path and path in self._ends)
 
@@ -85,21 +71,6 @@ class Paths:
         """Check for a path with a folder, or for mostly names of these files."""
         own = [entry for entry in entries if entry in self]
         return 2 * len(own) > len(entries) or any("/" in entry or "\\" in entry for entry in own)
-
-    def are_names(self, entries: Collection[str]) -> bool:
-        """Check that a list has little else than distinctive names of these files."""
-        return sum(_as_path(entry) in self._distinctive for entry in entries) > _NEARLY_ALL * len(entries)
-
-    def naming_all(self, lists: Mapping[Path, Collection[str]]) -> set[Path]:
-        """Return the lists of such names, if together they have nearly all files, or only list what is held out."""
-        own = {file for file in lists if self.are_names(lists[file])}
-        named = {self._distinctive.get(_as_path(entry)) for file in own for entry in lists[file]} - {None}
-        only_hold_out = all(split_of_list(file) in ("val", "test") for file in own)
-        return own if only_hold_out or len(named) > _NEARLY_ALL * len(self._files) else set()
-
-
-def _as_path(entry: str) -> str:
-    return unicodedata.normalize("NFC", entry).casefold().replace("\\", "/").strip().removeprefix("./").lstrip("/")
 
 
 def beside(root: Path) -> list[Path]:
@@ -113,15 +84,14 @@ def beside(root: Path) -> list[Path]:
 
 
 def unread_beside(files: Iterable[Path], paths: Callable[[], Paths]) -> list[Path]:
-    """Return the files next to the data that have splits, and paths or names of the data."""
+    """Return the files next to the data that have splits, and paths of the data."""
     words = {file: set(_words_in(file) or ()) for file in candidates(files)}
     with_splits = [file for file in words if _names_splits(file, words[file])]
     if not with_splits:
         return []
     own = paths()
-    by_names = own.naming_all({file: [*filterfalse(_PLAIN.fullmatch, words[file])] for file in words})
     entries = {file: [word for word in words[file] if "/" in word or "." in word] for file in with_splits}
-    return [file for file in with_splits if file in by_names or own.are_listed_in(entries[file])]
+    return [file for file in with_splits if own.are_listed_in(entries[file])]
 
 
 def unread_lists(files: Collection[Path], are_data: Callable[[set[str]], object], by_name: bool) -> list[Path]:

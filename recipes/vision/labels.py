@@ -127,10 +127,6 @@ class LabelTable:
             rows[place] = dict(reversed([*zip(table.header, cells, strict=False)]))
         return rows
 
-    def all_entries(self) -> list[str]:
-        """Return all cells in the column of the files."""
-        return [str(row.get(self.key or "", "")) for row in self._rows.values()] if self.has_header else self.entries
-
     def require_labels(self) -> LabelTable:
         """Refuse a table that is meant to have the classes, but lacks the columns."""
         if not (self.key and self.label):

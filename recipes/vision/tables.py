@@ -20,7 +20,6 @@ from .._common.unread import ABOUT_DATA, Paths, beside, unread_beside, unread_li
 from .._common.wording import option
 from . import lists
 from .labels import Finder, LabelTable, Row, file_names, is_table, naming_images, tables_among
-from .reading import is_image
 
 _PRECEDENCE = ("train", None, "val", "test")
 _ADVICE = "list their paths in train.txt and test.txt, in the folder or next to it"
@@ -78,16 +77,12 @@ class Tables:
         self._by_paths = {file for file in files if file not in self._others and not file.match(pattern)}
         self._by_paths -= {table.file for table in given}
         found = tables_among(sorted(files), self._columns, self._images) if files else []
-        named = [table for table in found if table.file in self._beside and self._paths.are_names(table.entries)]
-        if named:
-            self._by_paths -= self._paths.naming_all({table.file: table.all_entries() for table in named})
         return [table for table in found if table.file in self._others or self._is_about_images(table)]
 
     def _is_about_images(self, table: LabelTable) -> bool:
         if not table.fitting or table.file not in self._by_paths or self._paths.are_listed_in(table.entries):
             return bool(table.fitting)
-        if any(map(is_image, table.entries)) or self._paths.are_names(table.entries):
-            self._account.note("lists with other paths (--data.split_by follows one)", [table.file])
+        self._account.note("lists with other paths (--data.split_by follows one)", [table.file])
         return False
 
     def rows(self, table: LabelTable, with_labels: bool = True) -> Iterator[tuple[str | None, Row]]:

@@ -41,8 +41,6 @@ def records(path: str, kind: type[TextData] = TextData, **options) -> list:
 def test_the_lists_of_other_data_divide_nothing(place: str, entry: str) -> None:
     photos()
     entries = [entry.format(k=k, label=label) for k, label in enumerate(LABELS)]
-    if entry == "{k}.png" and place != "data/tickets":  # there the names of just these images would count
-        entries += [f"{k}.png" for k in range(12, 16)]
     for split, own in {"train": entries[:4], "test": entries[4:]}.items():
         write(f"{place}/{split}.csv", [{"id": each, "intent": "refund"} for each in own])
         write(f"{place}/{split}.txt", own)
@@ -62,9 +60,8 @@ def test_a_list_with_the_paths_of_the_images_is_followed_and_named(entry: str, c
 @pytest.mark.parametrize("place", ["data", "data/annotations"])
 @pytest.mark.parametrize("entry", ["pet_{}", "pet_{}.png", "{}.png"])
 @pytest.mark.parametrize("form", ["table", "lists"])
-def test_lists_with_the_names_of_nearly_all_images_are_followed(place, entry, form, capsys, monkeypatch) -> None:
+def test_lists_with_bare_names_are_named_and_followed_on_request(place, entry, form, capsys, monkeypatch) -> None:
     monkeypatch.setattr("recipes.vision.pictures.rank_zero_info", print)
-    monkeypatch.setattr("recipes.vision.labels._SAMPLE", 4)
     names = [entry.format(k) for k in range(12)]
     for k, label in enumerate(LABELS):
         write(f"data/photos/{label}/{Path(names[k]).stem}.png", image(k))
@@ -72,37 +69,22 @@ def test_lists_with_the_names_of_nearly_all_images_are_followed(place, entry, fo
     files = {"splits.csv": rows} if form == "table" else {"train.txt": names[:8], "test.txt": names[8:]}
     for file, content in files.items():
         write(f"{place}/{file}", content)
-    assert images("data/photos")["test"] == list(enumerate(LABELS))[8:]
-    assert str(Path(place, min(files))) in capsys.readouterr().out.partition("splits: ")[2]
-    for k in range(12, 18):
-        write(f"data/photos/cat/more_{k}.png", image(k))
-    assert sizes(images("data/photos")) == [18, 0, 0]
+    assert sizes(images("data/photos")) == [12, 0, 0]
+    assert str(Path(place, min(files))) in capsys.readouterr().out.partition("--data.split_by follows one")[2]
+    pattern = "splits.csv" if form == "table" else "t*.txt"
+    assert images("data/photos", split_by=pattern)["test"] == list(enumerate(LABELS))[8:]
 
 
-def test_a_lone_list_with_the_names_of_test_images_is_followed() -> None:
-    for k, label in enumerate(LABELS):
-        write(f"data/photos/{label}/pet_{k}.png", image(k))
-    write("data/test.txt", [f"pet_{k}.png" for k in range(8, 12)])
-    assert images("data/photos")["test"] == list(enumerate(LABELS))[8:]
-
-
-def test_a_flat_folder_takes_its_classes_from_tables_of_its_names() -> None:
-    rows = [{"image_id": f"ISIC_{k}", "dx": label} for k, label in enumerate(LABELS)]
+def test_a_flat_folder_takes_its_classes_from_tables_of_its_paths() -> None:
+    rows = [{"image_id": f"ISIC_{k}.png", "dx": label} for k, label in enumerate(LABELS)]
     for k in range(12):
         write(f"ham/images/ISIC_{k}.png", image(k))
     write("ham/train.csv", rows[:8])
     write("ham/test.csv", rows[8:])
     truth = list(enumerate(LABELS))
     assert images("ham/images") == {"train": truth[:8], "val": [], "test": truth[8:]}
+    write("ham/train.csv", [row | {"image_id": Path(row["image_id"]).stem} for row in rows[:8]])
     assert images("ham/images", labels="ham/train.csv")["train"] == truth[:8]
-
-
-def test_splits_with_the_names_of_the_images_are_not_skipped_for_their_form() -> None:
-    photos()
-    names = [f"{k}.png" for k in range(12)]
-    write("data/splits.json", json.dumps({"train": names[:8], "test": names[8:]}))
-    with pytest.raises(ValueError, match=r"splits\.json may have splits"):
-        images("data/photos")
 
 
 def test_names_that_several_images_have_divide_nothing() -> None:
@@ -142,6 +124,19 @@ def test_rare_classes_are_trained_on_and_counted() -> None:
     write("a.csv", [{"text": f"t{k}", "label": label} for k, label in enumerate(labels)])
     assert {label for _, label in texts("a.csv", val_fraction=0.3)["train"]} == set(labels)
     assert "32 classes; 30 with one example: 'rare0'" in LabeledTexts("a.csv").preview(MODEL)
+
+
+def test_a_small_sample_of_many_classes_needs_no_option() -> None:
+    write("a.csv", [{"text": f"t{k}", "label": f"intent{k % 30}"} for k in range(40)])
+    assert "30 classes; 20 with one example" in LabeledTexts("a.csv").preview(MODEL)
+
+
+@pytest.mark.parametrize("labels", [[0.25, 0.5], ["2.5E-01", "5.0E-01"]])
+def test_fractions_are_classes_only_on_request(labels: list) -> None:
+    write("a.jsonl", [{"text": f"t{k}", "label": labels[k % 2]} for k in range(12)])
+    with pytest.raises(ValueError, match="look like scores") as refusal:
+        LabeledTexts("a.jsonl").preview(MODEL)
+    assert "2 classes" in LabeledTexts("a.jsonl", **advised(refusal.value)).preview(MODEL)
 
 
 def test_validation_may_have_a_class_of_its_own_but_not_only_such() -> None:

@@ -167,7 +167,7 @@ def test_a_public_set_trains_as_it_is_published(layout) -> None:
     expected = layout()
     assert images("set") == expected
     assert images(shutil.make_archive("all", "tar", ".", "set")) == expected
-    if layout is aircraft:  # its lists have bare numbers, so they count only within the path
+    if layout in (aircraft, pets):  # their lists have bare numbers or names, so they count only within the path
         with pytest.raises(ValueError, match=r"--data\.labels"):
             images("set/images")
     elif Path("set/images").exists():
