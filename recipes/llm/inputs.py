@@ -22,8 +22,8 @@ from .._common.wording import listed
 from ..predictions import Inputs, Row
 from .classify.records import LabeledColumns
 from .finetune import files, rows
-from .finetune.data import CONTEXT, codec_name
 from .finetune.messages import as_text, normalized
+from .finetune.reader import CONTEXT, codec_name
 from .finetune.records import Chat, Columns, ColumnsError, Text
 from .finetune.template import plain_template
 

@@ -300,7 +300,8 @@ def test_the_photo_of_a_phone_is_read_and_a_larger_image_is_named() -> None:
 
 @pytest.mark.slow
 def test_a_fit_prints_no_control_character_of_a_name(capsys, monkeypatch, recwarn) -> None:
-    monkeypatch.setattr("recipes.llm.finetune.data.rank_zero_info", print)
+    for name in ("data", "reader"):
+        monkeypatch.setattr(f"recipes.llm.finetune.{name}.rank_zero_info", print)
     table("re\x1b[31md.csv", label=["cat", "dog", ""])
     options = f"--model.name {save_model(Path('base'))} --trainer.accelerator cpu --trainer.strategy auto"
     path = shlex.quote(f"{ROOT}/re\x1b[31md.csv")

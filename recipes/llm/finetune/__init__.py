@@ -1,7 +1,7 @@
 """Fine-tune a causal language model of ``transformers`` on files of texts or chats: the recipe ``llm/finetune``.
 
 ``model.py`` has the module. ``pretrained.py`` checks its model, which :mod:`lightning_dopt.pretrained` loads and gives LoRA
-adapters. ``data.py`` has the data module, in which data passes these stages:
+adapters. ``data.py`` has the data module, and ``reader.py`` its base, which leads data through these stages:
 
 1. ``sources.py`` finds the files for training and validation.
 2. ``rows.py`` reads their *rows*. Each comes with its *place*, such as a file and a line, for error messages.
