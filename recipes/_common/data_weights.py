@@ -20,6 +20,7 @@ from lightning_dopt.export.cells import spreadsheet_cell
 from lightning_dopt.files import read_table
 from lightning_dopt.lightning import rank_zero_info
 
+from .data_sets.cache import hash_of_file, key_of
 from .errors import InputError
 
 T = TypeVar("T")
@@ -46,11 +47,7 @@ def id_of_record(record: Any) -> str:
 
 def id_of_file(file: str | Path, label: str = "") -> str:
     """Identify a file. An image with a corrected label is a new example."""
-    digest = hashlib.sha256(os.fsencode(label))
-    with open(file, "rb") as stream:
-        while chunk := stream.read(1 << 20):
-            digest.update(chunk)
-    return "file-" + digest.hexdigest()[:16]
+    return "file-" + hash_of_file(file, os.fsencode(label))[:16]
 
 
 def write(file: str | Path, items: Sequence[Item], weights: Sequence[float]) -> None:
@@ -123,8 +120,7 @@ class DataWeights:
     @property
     def fingerprint(self) -> str:
         """A hash of all that decides the copies."""
-        content = [sorted(self.weights.items()), round(self.mean, 9), sorted(self._always)]
-        return hashlib.sha256(json.dumps(content).encode()).hexdigest()[:16]
+        return key_of(sorted(self.weights.items()), round(self.mean, 9), sorted(self._always))
 
     def copies(self, key: str, file_key: str = "") -> int | None:
         """Return how often an epoch has an example; ``None`` if neither it nor its file has a weight."""

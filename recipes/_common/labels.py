@@ -25,19 +25,13 @@ _OWN_MODULE = "for that task, train your own LightningModule with any strategy"
 def label_name(text: str) -> str:
     """Return one spelling for the labels that mean one class."""
     name = unicodedata.normalize("NFC", " ".join(text.split()))
-    # pandas writes 1.0 in a column with an empty cell. 1.000 may be a thousand.
-    if whole := re.fullmatch(r"(-?\d+)([.,](0{1,2}|0{4,}))?", as_number(name)):
-        return whole[1]
-    return name.lower() if name.lower() in ("true", "false") else name
-
-
-@lru_cache(maxsize=4096)
-def as_number(name: str) -> str:
-    """Return a number in plain digits without an exponent."""
     number = unicodedata.normalize("NFKC", name)
     if re.fullmatch(r"-?\d([.,]\d+)?[eE][+-]\d\d", number):  # as numpy.savetxt and spreadsheets write it
-        return f"{float(number.replace(',', '.')):f}"
-    return number
+        number = f"{float(number.replace(',', '.')):f}"
+    # pandas writes 1.0 in a column with an empty cell. 1.000 may be a thousand.
+    if whole := re.fullmatch(r"(-?\d+)([.,](0{1,2}|0{4,}))?", number):
+        return whole[1]
+    return name.lower() if name.lower() in ("true", "false") else name
 
 
 def single_label(value: Any, column: str) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from .splits import split_of
@@ -53,7 +54,7 @@ class Survey:
     def __init__(self, rows: Iterable[Mapping[str, Any]] = (), words: Iterable[str] = ()) -> None:
         self.rows = 0
         self.counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
-        self._words = re.compile("|".join(re.escape(_letters(word)) for word in words) or "$^")
+        self._words = re.compile("|".join(re.escape(letters(word)) for word in words) or "$^")
         self._seen: set[str] = set()
         self._dropped: set[str] = set()
         self._header: tuple[tuple[str, ...], int] = ((), 0)
@@ -98,7 +99,7 @@ class Survey:
         """Check that a column has only numbers, lists or unique texts, and that nothing in it suggests splits or labels."""
         counts = self.counts[column]
         is_named = _SPLIT.fullmatch(column) or _MAY_BE_SET.fullmatch(column) or _split_of_flag(column)
-        if is_named or self._words.search(_letters(column)):
+        if is_named or self._words.search(letters(column)):
             return False
         names = list(filter(_NAME.search, counts))
         return (not names or len(counts) == _FEW) and not any(map(split_of, names))
@@ -176,7 +177,9 @@ def cells_of(row: Mapping[str, Any]) -> dict[str, str]:
     return cells
 
 
-def _letters(name: str) -> str:
+@lru_cache(maxsize=1024)
+def letters(name: str) -> str:
+    """Return the name of a column without case and gaps."""
     return re.sub(r"[\s_-]", "", name).lower()
 
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import json
 import math
-import re
 import unicodedata
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cached_property, lru_cache
+from functools import cached_property
 from itertools import chain, islice
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -23,6 +22,7 @@ from .._common.data_sets.formats import table_rows
 from .._common.errors import TOO_DEEP
 from .._common.labels import label_name, single_label
 from .._common.splits import split_of, split_of_path
+from .._common.survey import letters
 from .._common.unread import split_of_list
 from .._common.wording import listed, option
 from .lists import read_list
@@ -102,7 +102,7 @@ class LabelTable:
             if found := naming_images([row.get(name, "") for row in rows], images):
                 ranks[name] = not all(map(str.isdigit, found)), len(found)
         best = [name for name in ranks if ranks[name] == max(ranks.values())]
-        is_settled = (self._columns and self.key and self.label) or (self.key in best and _key(self.key) not in _IDS)
+        is_settled = (self._columns and self.key and self.label) or (self.key in best and letters(self.key) not in _IDS)
         # Two columns with the same files are one choice.
         self.fitting = (
             best[:1]
@@ -224,9 +224,9 @@ def column_among(columns: Iterable[str], wanted: Sequence[str]) -> str | None:
 
 def columns_among(columns: Iterable[str], wanted: Sequence[str]) -> Iterator[str]:
     """Yield all such columns."""
-    by_key = {_key(column): column for column in columns}
+    by_key = {letters(column): column for column in columns}
     by_key = {key.rpartition(".")[2]: by_key[key] for key in by_key if key.endswith(".cls")} | by_key
-    return (by_key[key] for key in map(_key, wanted) if key in by_key)
+    return (by_key[key] for key in map(letters, wanted) if key in by_key)
 
 
 def is_table(name: str) -> bool:
@@ -294,8 +294,3 @@ class Finder:
         if ranked[0][0] == ranked[1][0] and ranked[0][1].lower() != ranked[1][1].lower():
             raise RefusalError(f"{row.place}: {row.file!r} may be {ranked[1][1]} or {ranked[0][1]}: write its path")
         return ranked[0][1]
-
-
-@lru_cache(maxsize=1024)
-def _key(name: str) -> str:
-    return re.sub(r"[\s_-]", "", name).lower()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from PIL import Image
@@ -19,6 +20,7 @@ from . import reading
 from .images import Picture, hash_of
 
 
+@dataclass(eq=False, repr=False)
 class LabeledImages(Dataset[tuple[Tensor, int]]):
     """Decodes and transforms images.
 
@@ -31,20 +33,14 @@ class LabeledImages(Dataset[tuple[Tensor, int]]):
         bits: See :func:`reading.read`.
     """
 
-    def __init__(
-        self,
-        pictures: Sequence[Picture],
-        labels: Mapping[str, int],
-        channels: int,
-        transform: Callable[[Image.Image], Tensor],
-        at_least: int | None,
-        bits: int,
-    ) -> None:
-        self.pictures, self.transform, self.at_least, self.bits = pictures, transform, at_least, bits
-        self.labels = labels
-        self.mode = reading.mode_of(channels)
-        self.seed: int | None = None
-        """If it is set, it decides the augmentations of a batch together with the batch's indices."""
+    pictures: Sequence[Picture]
+    labels: Mapping[str, int]
+    channels: int
+    transform: Callable[[Image.Image], Tensor]
+    at_least: int | None
+    bits: int
+    seed: int | None = None
+    """If it is set, it decides the augmentations of a batch together with the batch's indices."""
 
     def __len__(self) -> int:
         return len(self.pictures)
@@ -55,7 +51,8 @@ class LabeledImages(Dataset[tuple[Tensor, int]]):
             image = picture.read(self.at_least, self.bits)
         except ValueError as error:
             raise InputError(f"cannot read {error}: remove it, or start again with --data.check true") from error
-        return self.transform(image.convert(self.mode)), IGNORED if index == PAD else self.labels[picture.label]
+        inputs = self.transform(image.convert(reading.mode_of(self.channels)))
+        return inputs, IGNORED if index == PAD else self.labels[picture.label]
 
     def __getitems__(self, indices: Sequence[int]) -> list[tuple[Tensor, int]]:
         if self.seed is None:

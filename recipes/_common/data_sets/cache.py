@@ -25,6 +25,15 @@ def key_of(*values: object) -> str:
     return hashlib.sha256(json.dumps(values).encode()).hexdigest()[:32]
 
 
+def hash_of_file(file: str | Path, prefix: bytes = b"") -> str:
+    """Return the SHA-256 of a prefix and the content of a file."""
+    hashed = hashlib.sha256(prefix)
+    with open(file, "rb") as stream:
+        while block := stream.read(1 << 20):
+            hashed.update(block)
+    return hashed.hexdigest()
+
+
 class Entry:
     """The place of a shard in a cache. A note by its path, size and time spares later starts the hash of its content."""
 
@@ -37,11 +46,7 @@ class Entry:
     def folder(self) -> Path:
         """Return the folder. The first call for a path reads the whole shard."""
         if not self.note.exists():
-            digest = hashlib.sha256()
-            with self.file.open("rb") as stream:
-                while block := stream.read(1 << 20):
-                    digest.update(block)
-            atomic.write(self.note, digest.hexdigest()[:32].encode())
+            atomic.write(self.note, hash_of_file(self.file)[:32].encode())
         return self._cache / self.note.read_text(encoding="ascii")
 
     def copy(self) -> Path:

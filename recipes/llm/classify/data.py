@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -291,7 +292,8 @@ class LabeledTexts(TextData):
                 f"{self.test_path or self.path}: the model does not know the class {unknown[0]!r}, only {listed(known)}; "
                 "rename it, or skip it with --data.ignore_labels"
             )
-        return DataLoader(split, self.batch_size, sampler=sampler, collate_fn=_Collate(self._tokenizer, known))
+        collate = partial(_collate, self._tokenizer, {None: IGNORED} | {name: k for k, name in enumerate(known)})
+        return DataLoader(split, self.batch_size, sampler=sampler, collate_fn=collate)
 
 
 class _LabeledMaker(Maker):
@@ -346,17 +348,11 @@ def _counts(split: Split) -> Counter[str]:
     return Counter({name: count for name, count in zip(split.examples.about["labels"], counts, strict=False) if count})
 
 
-class _Collate:
-    """Pads as the tokenizer does, and numbers the classes."""
-
-    def __init__(self, tokenizer: Any, classes: list[str]) -> None:
-        self.tokenizer, self.numbers = tokenizer, {None: IGNORED} | {name: k for k, name in enumerate(classes)}
-
-    def __call__(self, examples: list[tuple[Tensor, Tensor, str | None]]) -> tuple[dict[str, Tensor], Tensor]:
-        ids, segments, labels = zip(*examples, strict=True)
-        inputs = {"input_ids": ids, "token_type_ids": segments}
-        if "token_type_ids" not in self.tokenizer.model_input_names:
-            del inputs["token_type_ids"]
-        lists = {name: [row.tolist() for row in rows] for name, rows in inputs.items()}
-        padded = self.tokenizer.pad(lists, return_attention_mask=True, return_tensors="pt", verbose=False)
-        return dict(padded), torch.tensor([self.numbers[label] for label in labels])
+def _collate(tokenizer: Any, numbers: dict[str | None, int], examples: list[Any]) -> tuple[dict[str, Tensor], Tensor]:
+    """Pad as the tokenizer does, and number the classes."""
+    ids, segments, labels = zip(*examples, strict=True)
+    inputs = {"input_ids": [row.tolist() for row in ids]}
+    if "token_type_ids" in tokenizer.model_input_names:
+        inputs["token_type_ids"] = [row.tolist() for row in segments]
+    padded = tokenizer.pad(inputs, return_attention_mask=True, return_tensors="pt", verbose=False)
+    return dict(padded), torch.tensor([numbers[label] for label in labels])

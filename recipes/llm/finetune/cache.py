@@ -12,9 +12,7 @@
 
 from __future__ import annotations
 
-import hashlib
 import inspect
-import json
 import os
 import shutil
 import sys
@@ -29,7 +27,7 @@ from filelock import FileLock, Timeout
 from lightning_dopt import files as readers
 from lightning_dopt_command.system import held
 
-from ..._common.data_weights import id_of_file
+from ..._common.data_sets.cache import hash_of_file, key_of
 from ..._common.errors import InputError
 from . import stored
 from .stored import Examples
@@ -71,9 +69,9 @@ def key(files: Iterable[Path], options: Any, kinds: Iterable[type]) -> str:
         kinds: Classes that read and tokenize. The source of their packages counts, so no update finds stale tokens.
     """
     folders = {Path(inspect.getfile(each)).parent for each in (readers, Examples, *kinds)}
-    sources = sorted(id_of_file(source) for folder in folders for source in folder.glob("*.py"))
-    contents = [[readers.suffix(file), id_of_file(file)] for file in files]
-    return hashlib.sha256(json.dumps([contents, options, sources]).encode()).hexdigest()[:32]
+    sources = sorted(hash_of_file(source) for folder in folders for source in folder.glob("*.py"))
+    contents = [[readers.suffix(file), hash_of_file(file)] for file in files]
+    return key_of(contents, options, sources)
 
 
 def temporary(write: Callable[[Path], None]) -> Examples:

@@ -399,7 +399,7 @@ class TextData(TextReader):
         """After ``setup``: what the model card says about the data. It names no folder of this machine."""
         local = listed(os.path.basename(os.path.abspath(path)) for path in self._paths)
         return {
-            "source on the first machine": self._on_hub.get("train", local),
+            "source on the first machine": self._source.on_hub.get("train", local),
             "packed training rows" if self.packing else "training examples": self._shares.total,
             "validation examples": self._val_shares.total,
             "context": self.row_length,
@@ -413,13 +413,13 @@ class TextData(TextReader):
 
     def _sources(self, most: int) -> list[str]:
         """Name the files, and the columns if there are any."""
-        train = self._on_hub.get("train") or listed(self._files, most)
-        val = self._on_hub.get("val") or listed(self._validated, most)
+        train = self._source.on_hub.get("train") or listed(self._files, most)
+        val = self._source.on_hub.get("val") or listed(self._validated, most)
         if self._of_rule(FRACTION) and not self._validated:
             val = "held out from the training data"
         lines = [f"training: {train}; validation: {val}"]
-        if self._other_files:
-            lines[-1] += f"; left out: {listed(self._other_files, most)}"
+        if self._source.left_out:
+            lines[-1] += f"; left out: {listed(self._source.left_out, most)}"
         sample = "" if self.private else f"the first example: {self._sample!r}"
         return list(filter(None, [*lines, str(self._account), sample]))
 

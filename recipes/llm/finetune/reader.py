@@ -69,8 +69,6 @@ class TextReader(DividedData):
         self._source = replace(found, doubts=self._doubts + found.doubts)
         self._files = self._without_unrelated(found.train)
         self._val_files = found.val
-        self._other_files = found.left_out
-        self._on_hub = found.on_hub
         if found.left_out and self.test_path is None:
             count = len(found.left_out)
             warn(f"{self.path}: {count} file(s) of other splits are left out: {listed(found.left_out, 3)}")
@@ -145,7 +143,7 @@ class TextReader(DividedData):
 
     def _division(self) -> Division:
         self._account.refuse_logged_tables(file.absolute() for file in self._files + self._val_files)
-        tested = set(self._other_files)
+        tested = set(self._source.left_out)
         for path in files.as_list(self.test_path) if self.test_path else ():
             with suppress(InputError):  # it may be on the hub, or on another machine
                 found = self._kept(path, "--data.test_path", whole=False)
