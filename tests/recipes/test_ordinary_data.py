@@ -239,6 +239,14 @@ def test_ids_addresses_repetitions_and_remarks_need_no_decision() -> None:
     assert len(records("a.jsonl")) == 40
 
 
+def test_numbers_that_are_longer_than_a_text_are_not_followed_as_inputs() -> None:
+    numbers = {f"e{k}": "0.123456789" for k in range(50)}
+    write("a.csv", [{"text": f"t{k}", "label": label, **numbers} for k, label in enumerate(LABELS)])
+    data = LabeledTexts("a.csv", val_fraction=0.0)
+    assert len(data._read(MODEL)[0]) == 12
+    assert not data.columns._unused  # each would cost time in all later rows
+
+
 def test_a_long_notice_needs_no_decision_but_stories_with_several_questions_do() -> None:
     notice = "Creative Commons Attribution-ShareAlike 4.0 International Public License"
     rows = [{"question": f"Q{k}?", "answer": "A"} for k in range(60)]
