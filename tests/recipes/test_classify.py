@@ -128,11 +128,10 @@ def test_classes_that_cannot_be_meant_are_refused() -> None:
 
 
 @pytest.mark.slow
-def test_a_column_of_rare_labels_is_used_once_it_is_named() -> None:
+def test_a_column_of_rare_labels_is_used_and_counted() -> None:
     Path("a.csv").write_text("text,label\n" + "".join(f"item {k},code{k}\n" for k in range(30)))
     model = TextClassifier.without_weights(save_bert())
-    with pytest.raises(ValueError, match=r"--data\.columns"):
-        LabeledTexts("a.csv").preview(model)
+    assert "30 classes; 30 with one example" in LabeledTexts("a.csv").preview(model)
     assert "code29" in LabeledTexts("a.csv", columns=["text", "label"]).preview(model)
 
 

@@ -94,7 +94,14 @@ def test_each_local_form_gives_the_same(data_set, around: str, ending: str) -> N
             assert seen(root / form, root / "cache") == expected, form
     _, found = expected
     if all(row["use"] != "val" for row in rows):
-        assert sum(use == "val" for use, *_ in found) == round(0.3 * sum(row["use"] == "train" for row in rows))
+        trained = {hash_of(row["image"]): row["label"] for row in rows if row["use"] == "train"}
+        low = {key for key in trained if key * (hash_of(b"0") | 1) % 2**64 < 0.3 * 2**64}
+        kept_classes = {trained[key] for key in trained.keys() - low}
+        held_out = {key for use, _, key in found if use == "val"}
+        if by_threshold := {key for key in low if trained[key] in kept_classes}:
+            assert held_out == by_threshold
+        else:
+            assert len(held_out) == round(0.3 * len(trained))
         found = sorted([use.replace("val", "train"), *rest] for use, *rest in found)
     assert found == sorted([row["use"], row["label"], hash_of(row["image"])] for row in rows)
 
