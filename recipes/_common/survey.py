@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import filterfalse
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from .splits import split_of
@@ -54,9 +54,12 @@ class Survey:
     def __init__(self, rows: Iterable[Mapping[str, Any]] = (), words: Iterable[str] = ()) -> None:
         self.rows = 0
         self.counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
-        self._words = re.compile("|".join(re.escape(_letters(word)) for word in words) or "$^")
+        self._words = re.compile("|".join(re.escape(letters(word)) for word in words) or "$^")
         self._seen: set[str] = set()
         self._dropped: set[str] = set()
+        self._header: tuple[tuple[str, ...], int] = ((), 0)
+        self._followed: list[str] = []
+        """The columns of the last row that are still counted. Most rows have the same."""
         self._filled: defaultdict[str, int] = defaultdict(int)
         # Each row has a hash, so equal sums mean equal rows.
         self._sums: defaultdict[str, Counter[str]] = defaultdict(Counter)
@@ -71,7 +74,10 @@ class Survey:
 
     def add(self, row: Mapping[str, Any]) -> None:
         """Count the values of a further row."""
-        followed = {name: row[name] for name in filterfalse(self._dropped.__contains__, row)}
+        if (header := (tuple(row), len(self._dropped))) != self._header:
+            self._header = header
+            self._followed = [name for name in row if name not in self._dropped]
+        followed = {name: row[name] for name in self._followed}
         if not self._seen.issuperset(followed):
             self._seen.update(name for name, value in followed.items() if not isinstance(value, dict))
         cells = cells_of(followed)
@@ -93,7 +99,7 @@ class Survey:
         """Check that a column has only numbers, lists or unique texts, and that nothing in it suggests splits or labels."""
         counts = self.counts[column]
         is_named = _SPLIT.fullmatch(column) or _MAY_BE_SET.fullmatch(column) or _split_of_flag(column)
-        if is_named or self._words.search(_letters(column)):
+        if is_named or self._words.search(letters(column)):
             return False
         names = list(filter(_NAME.search, counts))
         return (not names or len(counts) == _FEW) and not any(map(split_of, names))
@@ -171,7 +177,9 @@ def cells_of(row: Mapping[str, Any]) -> dict[str, str]:
     return cells
 
 
-def _letters(name: str) -> str:
+@lru_cache(maxsize=1024)
+def letters(name: str) -> str:
+    """Return the name of a column without case and gaps."""
     return re.sub(r"[\s_-]", "", name).lower()
 
 
