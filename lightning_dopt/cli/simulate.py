@@ -19,6 +19,7 @@ from lightning_dopt.cli.large_runs import LEFT_OUT, formula_instead
 from lightning_dopt.cli.methods import Request, method_parser, request
 from lightning_dopt.cli.named_model import add_named_model, named_model, needs, wants_needs
 from lightning_dopt.cli.parsers import OneLine, count
+from lightning_dopt.cli.speed import add_times, set_step_seconds, speeds
 from lightning_dopt.cli.store import add_store, simulate_store
 from lightning_dopt.comm import Link
 from lightning_dopt.engine.forecast import Forecast, forecast
@@ -38,11 +39,13 @@ def simulate(arguments: Sequence[str]) -> str:
     name, parser = method_parser("simulate", arguments)
     _add_options(parser)
     _add_machines(parser, name)
+    add_times(parser)
     add_store(parser)
     add_adapters(parser)
     add_named_model(parser)
     asked = request(name, parser, arguments[1:])
     given = asked.given
+    set_step_seconds(given, names.options(arguments))
     model, memory = named_model(asked.model, given), list[str]()
     if given.model_name is None or not given.lora:
         model, memory = adapters(model, given)
@@ -52,7 +55,7 @@ def simulate(arguments: Sequence[str]) -> str:
     if not given.store:
         asked = replace(asked, plan=_on_machines(asked, arguments))
     costs = simulate_store(asked.plan, model.shapes, asked.given) if asked.given.store else comparison(asked)
-    return "\n".join([costs, *memory])
+    return "\n".join([*speeds(asked), costs, *memory])
 
 
 def _add_machines(parser: OneLine, name: str) -> None:
@@ -125,7 +128,7 @@ def comparison(asked: Request) -> str:
     if formula is not None:
         of_every = closed_form(plain, n, gradients, link, seconds)
         assert of_every is not None
-        lines = [head, "", *_by_formula(asked.name, steps, formula, of_every, _alone(n, steps, seconds))]
+        lines = [head, "", *_by_formula(asked.name, steps, formula, of_every, _alone(asked, n, seconds))]
         if wants_needs(asked.given):
             lines += needs(forecast(asked.plan, n, model.shapes, 1, dtype=dtype), model.shapes, asked.given)
         return "\n".join(lines)
@@ -146,7 +149,7 @@ def comparison(asked: Request) -> str:
         evaluate="auto",
         devices=devices,
     )
-    lines = [head, "", *_table(asked.name, mine, every, devices), *_alone(n // devices, steps, seconds)]
+    lines = [head, "", *_table(asked.name, mine, every, devices), *_alone(asked, n // devices, seconds)]
     if devices > 1:
         lines += ["", f"only bytes between machines count; the {devices} ranks of a machine share the given bandwidth"]
     if wants_needs(asked.given):
@@ -213,14 +216,13 @@ def _table(name: str, mine: Forecast, every: Forecast, devices: int) -> list[str
     return _aligned(rows)
 
 
-def _alone(n: int, steps: int, seconds: float | list[float]) -> list[str]:
+def _alone(asked: Request, n: int, seconds: float | list[float]) -> list[str]:
     """Return the row of the fastest rank, if it accumulates the batches of all and so has the gradients of the all-reduce."""
     fastest = seconds if isinstance(seconds, float) else min(seconds)
-    return (
-        [f"{'one machine alone':<20}{as_seconds(n * steps * fastest):>16}   with the batches of all"]
-        if n > 1 and fastest
-        else []
-    )
+    if n == 1 or not fastest:
+        return []
+    step = max(fastest, n * fastest - (n - 1) * asked.given.optimizer_seconds)
+    return [f"{'one machine alone':<20}{as_seconds(asked.given.steps * step):>16}   with the batches of all"]
 
 
 def _aligned(rows: list[tuple[str, list[str]]]) -> list[str]:

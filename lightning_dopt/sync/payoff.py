@@ -15,9 +15,14 @@ _MARGIN = 0.95
 """Estimates above this are too near to 1 for a warning."""
 
 
+def progress(steps: int) -> float:
+    """Estimate the progress of a step in rounds of so many steps, as a share of that in short rounds."""
+    return float(min(1.0, _FREE_STEPS / steps) ** _LENGTH_EXPONENT)
+
+
 def speedup(machines: float, steps: int) -> float:
     """Estimate the speed of a run with rounds of so many steps. ``machines`` is the work of all, in units of the fastest."""
-    return float(machines**_MACHINES_EXPONENT * min(1.0, _FREE_STEPS / steps) ** _LENGTH_EXPONENT)
+    return float(machines**_MACHINES_EXPONENT * progress(steps))
 
 
 def warning(machines: float, steps: int) -> str | None:

@@ -41,7 +41,7 @@ def test_a_billion_weights_fit_where_ddp_fits_and_wait_for_under_a_tenth_of_the_
     assert "it fits with offload='auto'" in forecast
     assert figure(forecast, "share of the run") < 10
     adapters = simulate(["slow_link", *words, "--lora", "8", "--quantize", "4", "--steps", "8"])
-    assert adapters.startswith("5,636,096 parameters")
+    assert "\n\n5,636,096 parameters" in adapters
     assert 1.1 < figure(adapters, "\n  DDP") < 1.2
 
 
