@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal
 
+from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_dopt import plans
@@ -11,6 +14,7 @@ from lightning_dopt._utils.hints import OrName, Unpack
 from lightning_dopt.comm import ProcessGroupWorld, groups, hosting
 from lightning_dopt.compress.base import Codec
 from lightning_dopt.engine.placement import Offload
+from lightning_dopt.engine.side_stream import has_streams
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import TrainerFn, _private, rank_zero_info
 from lightning_dopt.outer import Outer, Pooled
@@ -18,6 +22,7 @@ from lightning_dopt.strategies.base import machines
 from lightning_dopt.strategies.base.keywords import SlowLinkOptions
 from lightning_dopt.strategies.base.replicas import SLOW_LINK
 from lightning_dopt.strategies.replica import ReplicaStrategy
+from lightning_dopt.strategies.replica.trial import Phase, Trial
 
 _OF_THE_PLAN = (
     "sync_every",
@@ -43,7 +48,8 @@ class SlowLinkStrategy(ReplicaStrategy):
         trainer.fit(module, data)
 
     Without options it measures its steps and messages, and logs a line with the rounds and bits that it takes. Any of
-    ``sync_every``, ``fragments``, ``overlap``, ``bits`` and ``codec`` fixes them.
+    ``sync_every``, ``fragments``, ``overlap``, ``bits`` and ``codec`` fixes them. On one rank, a fit ends with the
+    ``dopt simulate`` command that forecasts its speed on more machines.
 
     In a process that ``dopt host`` or ``dopt join`` has started, this call returns a :class:`SiteStrategy` with the same plan:
     the machine then takes part in the hosted run, and its own devices average their gradients in every step.
@@ -72,6 +78,7 @@ class SlowLinkStrategy(ReplicaStrategy):
     """
 
     _can_be_single = True
+    _trial: Trial | None = None
 
     @classmethod
     @override
@@ -117,6 +124,9 @@ class SlowLinkStrategy(ReplicaStrategy):
         )
         super().__init__(plan=plan, within=within, evaluate=evaluate, offload=offload, **options)
         self._has_chosen_gloo = False
+        rounds = {"sync_every": sync_every, "fragments": fragments, "overlap": overlap, "bits": bits}
+        self._fixed_rounds = {name: value for name, value in rounds.items() if isinstance(value, int)}
+        self._has_forecast = codec is None and not plan.pools
 
     @property
     @override
@@ -142,6 +152,7 @@ class SlowLinkStrategy(ReplicaStrategy):
     @override
     def setup(self, trainer: Any) -> None:
         """Advise ``within`` where several devices share a link."""
+        self._trial = None  # that of a failed fit holds its engine
         shares_link = self.num_nodes > 1 and self.num_processes > 1
         if trainer.state.fn == TrainerFn.FITTING and shares_link and self._replicas.within == 1:
             rank_zero_info(
@@ -149,6 +160,49 @@ class SlowLinkStrategy(ReplicaStrategy):
                 "within='auto' makes them one replica, which sends less"
             )
         super().setup(trainer)
+
+    # ------------------------------------------------------------------ the trial on one rank
+
+    @override
+    def on_train_start(self) -> None:
+        """On one rank, begin to time the fit."""
+        super().on_train_start()
+        can_time = self.root_device.type == "cpu" or has_streams(self.root_device)
+        if self.driver is not None and self.world_size == 1 and self._has_forecast and can_time:
+            self._trial = Trial(self.driver)
+
+    def _enter(self, phase: Phase) -> None:
+        if self._trial is not None:
+            self._trial.enter(phase)
+
+    @override
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        self._enter("batch")
+        super().on_train_batch_start(batch, batch_idx)
+
+    @override
+    def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
+        if self._trial is None:
+            return super().optimizer_step(optimizer, closure, model, **kwargs)
+        return self._trial.step(partial(super().optimizer_step, optimizer, model=model, **kwargs), closure)
+
+    @override
+    def before_validation(self) -> None:
+        self._enter("validation")
+        super().before_validation()
+
+    @override
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        self._enter("checkpoint")
+        return super().lightning_module_state_dict()
+
+    @override
+    def finish_training(self) -> None:
+        """On one rank, also print the command that forecasts more machines."""
+        trial, self._trial = self._trial, None
+        if trial is not None and (line := trial.end(self._fixed_rounds)):
+            rank_zero_info(line)
+        super().finish_training()
 
 
 class PooledStrategy(SlowLinkStrategy):
