@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import argparse
 import json
+import logging
 import math
 import time
 from collections import defaultdict
+from logging.handlers import BufferingHandler
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
@@ -20,13 +22,15 @@ from torch.utils.data import DataLoader
 
 import lightning_dopt  # noqa: F401
 from benchmarks.stopwatch.baselines import ONE_BUCKET, PowerSGD
-from benchmarks.stopwatch.jobs import HELD_OUT, JOBS, Job
+from benchmarks.stopwatch.jobs import ALL_JOBS, HELD_OUT, Job
 
 ALONE = "one"
 LIMIT = "limit"
 """One machine with half of each batch. Two of these at once take the least time that two machines can."""
 KEPT = "slow_link with whole batches"
 """Each machine keeps the batch of one, so that the same epochs have half the steps."""
+TRIAL = "trial"
+"""``slow_link`` on one machine, which prints the command of a forecast."""
 HOOK = "hook"
 DDP = "ddp"
 
@@ -35,7 +39,7 @@ class Method(NamedTuple):
     """A row of the table.
 
     Attributes:
-        name: A strategy, :data:`ALONE`, :data:`LIMIT`, :data:`KEPT` or :data:`HOOK`.
+        name: A strategy, :data:`ALONE`, :data:`LIMIT`, :data:`KEPT`, :data:`TRIAL` or :data:`HOOK`.
         setting: The rank of the hook, or the batches that DDP accumulates.
     """
 
@@ -50,7 +54,7 @@ class Method(NamedTuple):
     @property
     def machines(self) -> int:
         """The machines that talk to each other."""
-        return 1 if self.name in (ALONE, LIMIT) else 2
+        return 1 if self.name in (ALONE, LIMIT, TRIAL) else 2
 
 
 class Module(LightningModule):
@@ -110,7 +114,7 @@ class Stopwatch(Callback):
 def _strategy(method: Method) -> Any:
     if method.name == HOOK:
         return DDPStrategy(bucket_cap_mb=ONE_BUCKET)
-    return {ALONE: "auto", LIMIT: "auto", KEPT: "slow_link"}.get(method.name, method.name)
+    return {ALONE: "auto", LIMIT: "auto", KEPT: "slow_link", TRIAL: "slow_link"}.get(method.name, method.name)
 
 
 def timed_fit(job: Job, method: Method, seed: int, folder: Path, max_steps: int = -1) -> dict[str, Any] | None:
@@ -119,7 +123,7 @@ def timed_fit(job: Job, method: Method, seed: int, folder: Path, max_steps: int 
     seed_everything(seed, verbose=False)
     # Adam's best learning rate grows with about the square root of the batch size.
     module = Module(job, job.rate * math.sqrt(method.accumulated))
-    batch_size = job.batch_size if method.name in (ALONE, KEPT) else job.batch_size // 2
+    batch_size = job.batch_size if method.name in (ALONE, KEPT, TRIAL) else job.batch_size // 2
     training = DataLoader(data.training, batch_size, shuffle=True, collate_fn=list)
     held_out = DataLoader(data.held_out[: HELD_OUT : 2 if method.name == LIMIT else 1], 25, collate_fn=list)
     trainer = Trainer(
@@ -138,13 +142,20 @@ def timed_fit(job: Job, method: Method, seed: int, folder: Path, max_steps: int 
     )
     watch = Stopwatch()
     trainer.callbacks.insert(0, watch)
+    notices = BufferingHandler(capacity=10_000)
+    logger = logging.getLogger("lightning.pytorch.utilities.rank_zero")
+    logger.addHandler(notices)
     trainer.fit(module, training, held_out)
+    logger.removeHandler(notices)
     if not trainer.is_global_zero:
         return None
     times = {"seconds": watch.now, "start": watch.start, "in batches": sum(watch.steps.values())}
     result: dict[str, Any] = {name: round(seconds, 2) for name, seconds in times.items()}
     result["fastest step"] = round(min(watch.steps.values()), 3)
     result["median step"] = round(median(watch.steps.values()), 3)
+    if method.name == TRIAL:
+        lines = (line.strip() for record in notices.buffer for line in record.getMessage().splitlines())
+        (result["command"],) = (line for line in lines if line.startswith("dopt simulate"))
     if watch.curve:
         result |= {name: round(float(trainer.callback_metrics[name]), 4) for name in ("loss", "accuracy")}
     return result | {"curve": watch.curve}
@@ -152,7 +163,7 @@ def timed_fit(job: Job, method: Method, seed: int, folder: Path, max_steps: int 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("job", choices=JOBS)
+    parser.add_argument("job", choices=ALL_JOBS)
     parser.add_argument("method")
     parser.add_argument("setting", type=int)
     parser.add_argument("--seed", type=int, default=1)
@@ -160,7 +171,7 @@ def main() -> None:
     parser.add_argument("--json", type=Path, required=True, help="gets the result; its folder gets the checkpoints")
     given = parser.parse_args()
     method = Method(given.method, given.setting)
-    result = timed_fit(JOBS[given.job], method, given.seed, given.json.parent, given.max_steps)
+    result = timed_fit(ALL_JOBS[given.job], method, given.seed, given.json.parent, given.max_steps)
     if result is not None:
         given.json.write_text(json.dumps(result))
     if torch.distributed.is_initialized():

@@ -18,6 +18,7 @@ from benchmarks.second_machine.jobs import cifar
 HELD_OUT = 500
 """The most samples of a validation."""
 QUICK = "quick"
+LONG_ROUNDS = "long"
 
 
 @dataclass(frozen=True)
@@ -84,3 +85,8 @@ JOBS = {
     ),
     QUICK: Job("the ResNet with quick steps", functools.partial(WholeResNet, 32), _images, 1e-3),
 }
+ALL_JOBS = JOBS | {
+    "narrow": Job("a narrow Llama", functools.partial(models.llama, 192), models.letters, 1e-3, 104, batches=100),
+    LONG_ROUNDS: Job("the ResNet in long rounds", functools.partial(WholeResNet, 40), _images, 1e-3, epochs=6),
+}
+"""The two further jobs only test the forecast. They had no part in its making, and were chosen before any run."""

@@ -1,8 +1,15 @@
 """The stopwatch gives each baseline its best setting, and compares only runs with the same seed."""
 
-import pytest
+import json
+import logging
+import sys
+from functools import partial
 
-from benchmarks.stopwatch import cells
+import pytest
+import torch
+
+from benchmarks.fine_tuning.models import Data
+from benchmarks.stopwatch import cells, fit, forecast, jobs, machines
 from benchmarks.stopwatch.cells import FAST, OURS, SLOW, Fit
 from benchmarks.stopwatch.fit import ALONE, DDP, HOOK, Method
 from benchmarks.stopwatch.jobs import JOBS
@@ -18,8 +25,8 @@ def results(tmp_path, monkeypatch):
     keep(Fit(JOB, OURS, SLOW), loss=1.0, seconds=50)
 
 
-def keep(fit, **figures):
-    whole_runs.keep(cells.RESULTS, {fit.key: {name.replace("_", " "): value for name, value in figures.items()}})
+def keep(run, **figures):
+    whole_runs.keep(cells.RESULTS, {run.key: {name.replace("_", " "): value for name, value in figures.items()}})
 
 
 @pytest.mark.parametrize(
@@ -28,9 +35,9 @@ def keep(fit, **figures):
 )
 def test_the_hook_gets_the_lowest_rank_that_is_as_good_or_else_its_lowest_loss(losses, best):
     tried = []
-    for fit in cells.search(JOB, HOOK):
-        tried.append(fit.method.setting)
-        keep(fit, loss=losses[fit.method.setting])
+    for run in cells.search(JOB, HOOK):
+        tried.append(run.method.setting)
+        keep(run, loss=losses[run.method.setting])
     assert tried == list(losses)
     assert cells.best(JOB, HOOK) == Method(HOOK, best)
 
@@ -47,3 +54,35 @@ def test_ddp_on_the_slow_link_is_extended_from_its_fastest_step():
     result = cells.results(JOB, method, SLOW)[1]
     assert result["seconds"] == 10 + 8 * JOBS[JOB].steps / 2 + 8
     assert result["loss"] == 1.1
+
+
+class Tiny(torch.nn.Linear):
+    def forward(self, samples):
+        return super().forward(torch.stack(samples)), torch.zeros(len(samples), dtype=torch.long)
+
+
+@pytest.mark.slow
+def test_one_command_keeps_the_forecast_of_a_trial_beside_the_times(tmp_path, monkeypatch, request):
+    def run(module, words, count, link):
+        if words[1] != fit.TRIAL:
+            return {"seconds": 100 if (count, link) == (1, None) else 80}
+        monkeypatch.setattr(sys, "argv", [module, *words, f"--json={tmp_path}/result.json"])
+        fit.main()
+        return json.loads((tmp_path / "result.json").read_text())
+
+    samples = list(torch.ones(48, 4))
+    tiny = jobs.Job("tiny", lambda: Tiny(4, 2), lambda: Data(samples, samples), 1e-3, batch_size=4, batches=12)
+    monkeypatch.setitem(jobs.ALL_JOBS, JOB, tiny)
+    monkeypatch.setattr(machines, "run", run)
+    monkeypatch.setattr(forecast, "RESULTS", tmp_path / "forecast.json")
+    monkeypatch.setattr(sys, "argv", ["forecast", JOB])
+    # Other tests silence Lightning.
+    logger = logging.getLogger("lightning.pytorch")
+    request.addfinalizer(partial(logger.setLevel, logger.level))
+    logger.setLevel(logging.INFO)
+    forecast.main()
+    results = whole_runs.read(forecast.RESULTS)
+    assert len(results) == 3
+    assert all("--parameters 10 --steps 12 --validate_every 12 " in result["command"] for result in results.values())
+    ((title, _, _, measured, _, seeds),) = forecast.errors().rows
+    assert (title, measured, seeds) == ("tiny", "1.25", "3")
