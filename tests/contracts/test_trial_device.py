@@ -27,7 +27,7 @@ def fit(place, is_timed):
     waits = []
     note = LambdaCallback(on_train_batch_end=lambda *_: waits.append(torch.ops.far.own_waits()))
     module = Layers(2, 16, partial(importlib.import_module("tests.support.pretended_gpu").launch, WORK))
-    context = nullcontext() if is_timed else mock.patch.object(slow_link, "Trial", lambda driver: None)
+    context = nullcontext() if is_timed else mock.patch.object(slow_link, "Trial", return_value=None)
     with context, mock.patch.object(slow_link, "rank_zero_info") as info:
         place.trainer(SlowLinkStrategy(8), max_steps=18, callbacks=[note]).fit(module, [0] * 20)
     return waits[-1] - waits[0], [word for call in info.call_args_list for word in call.args[0].split()]

@@ -124,7 +124,7 @@ def test_the_trial_calls_none_of_the_users_code_and_changes_no_result(tmp_path):
             printed = commands("slow_link", module, max_epochs=2, callbacks=[ModelCheckpoint(tmp_path), Pickles()])
         return len(printed), (calls, flat(module).tolist(), torch.rand(1).item())
 
-    untimed = mock.patch.object(slow_link, "Trial", lambda driver: None)
+    untimed = mock.patch.object(slow_link, "Trial", return_value=None)
     (printed, result), (not_printed, expected) = fit(nullcontext()), fit(untimed)
     assert (printed, not_printed) == (1, 0)
     assert result == expected
