@@ -210,19 +210,22 @@ class _NetworkCheck:
         self._start = (self.store.add("dopt/arrivals", 1) - 1) // place.size
         self._apart = False
 
-    def _gather(self, name: str, value: Any) -> list[Any]:
-        """Return the values of all ranks. Rank 0 collects them, so that every other rank needs only two requests."""
+    def _gather(self, name: str, value: Any, waits: bool = True) -> list[Any]:
+        """Return the values of all ranks. Rank 0 collects them, so that every other rank needs only two requests.
+
+        A rank that does not wait gets only its own value, and saves two round trips.
+        """
         key = f"dopt/start/{self._start}/{name}"
         self.store.set(f"{key}/{self.place.rank}", json.dumps(value))
         if self.place.rank == 0:
             values = [json.loads(self.store.get(f"{key}/{rank}")) for rank in range(self.place.size)]
             self.store.set(key, json.dumps(values))
-        return list(json.loads(self.store.get(key)))
+        return list(json.loads(self.store.get(key))) if waits else [value]
 
     def choose_interfaces(self) -> None:
         """Choose the interface that leads to the first machine. That one may know its address only from the others."""
         own = gloo_interface.resolve(self.place.address)
-        known = [address for address in self._gather("main", own) if address is not None]
+        known = [address for address in self._gather("main", own, waits=own is None) if address is not None]
         self._apart = bool(known)
         if known:
             gloo_interface.choose(own or known[0])
@@ -260,7 +263,9 @@ class _NetworkCheck:
         others = range(1, size) if self.place.rank == 0 else [0]
         # The port stays open until all ranks have reported.
         with ExitStack() as stack:
-            endpoints = self._gather("ports", _listen(stack, size))
+            # A rank that knows the first machine's address has not waited for the others yet.
+            with waiting_for(self.place.rank, _awaited_at_start(self.place)):
+                endpoints = self._gather("ports", _listen(stack, size))
             for rank, endpoint in enumerate(endpoints):
                 if endpoint is not None:
                     addresses[rank], _ = endpoint

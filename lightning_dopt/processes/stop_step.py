@@ -16,7 +16,7 @@ from lightning_dopt.comm import SyncError, contributors, limits, plain
 
 def store_of_run() -> Any:
     """Return a new, empty part of the default store, which may outlive a run and even its processes. Collective."""
-    prefix = f"dopt/{plain.broadcast(uuid.uuid4().hex, 0)}"
+    prefix = f"dopt/{plain.all_gather(uuid.uuid4().hex)[0]}"
     return dist.PrefixStore(prefix, contributors.default_store())  # type: ignore[attr-defined, arg-type]
 
 

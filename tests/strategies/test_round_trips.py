@@ -1,18 +1,24 @@
 """On a link with latency, each collective that no computing hides costs a round trip. These tests count them."""
 
 import os
+import tempfile
 from collections import Counter
 from datetime import timedelta
 
 import pytest
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from torch import nn
 
 import lightning_dopt as dopt
+from lightning_dopt.cli import speed
+from tests.support.ports import free_port
 from tests.support.round_trips import RoundTrips
+from tests.support.sequential_trips import SequentialTrips
 from tests.support.trainer_tools import Regressor, adam, on_ranks, regression, trainer
 
 pytestmark = pytest.mark.slow
 STEPS, LOGGED = 40, 25
+EPOCH = 10
 ORDINARY = range(11, STEPS)
 
 
@@ -104,3 +110,44 @@ def test_a_validation_and_its_checkpoint_take_fifteen_collectives(tmp_path):
 
     # Between two ranks, each collective is one operation.
     assert on_ranks(job) == [15, 15]
+
+
+class Normalized(Regressor):
+    """Has statistics, which a validation averages besides the weights."""
+
+    def __init__(self):
+        super().__init__(lambda: nn.Sequential(nn.Linear(4, 16), nn.BatchNorm1d(16), nn.Linear(16, 1)), adam)
+
+
+@pytest.mark.parametrize(("machines", "start", "pause"), [(2, 51, 16), (8, 93, 21)])
+def test_the_round_trips_of_the_start_and_of_a_validation_with_its_checkpoint(machines, start, pause):
+    """Of the start, torch's two process groups take 15 on two machines, and six more for each further machine."""
+
+    def job(rank):
+        # Each machine has a disk of its own.
+        os.chdir(tempfile.mkdtemp(dir=folder))
+        trips = SequentialTrips(rank, machines, port)
+        module = Normalized()
+        stretches = []
+
+        def before_forward(network, _):
+            if network.training:
+                trips.counts_store = False
+                stretches.append(trips.causes.copy())
+
+        module.net.register_forward_pre_hook(before_forward)
+        # All that precedes a forward pass within an epoch belongs to the rounds.
+        forget = LambdaCallback(on_train_batch_end=lambda *_: trips.forget())
+        options = {"logger": True, "enable_checkpointing": True, "num_sanity_val_steps": 2, "default_root_dir": "."}
+        made = trainer("slow_link", 1, num_nodes=machines, max_epochs=3, callbacks=[forget], **options)
+        made.fit(module, regression(4 * machines * EPOCH), regression(64))
+        return stretches[::EPOCH]
+
+    port = free_port()
+    # The paths are short, since a long one makes a message take a second round trip.
+    with tempfile.TemporaryDirectory() as folder:
+        of_ranks = on_ranks(job, machines, timeout=250)
+    longest = [max(stretch, key=len) for stretch in zip(*of_ranks, strict=True)]
+    assert list(map(len, longest)) == [start, pause, pause], "\n\n".join(map("\n".join, longest))
+    if machines == 2:
+        assert (start, pause) == (speed.START_TRIPS, speed.PAUSE_TRIPS)

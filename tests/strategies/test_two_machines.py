@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from unittest import mock
 
@@ -402,3 +402,32 @@ def test_the_signal_of_a_forked_process_is_not_acknowledged():
     with Processes(job, 1) as processes:
         processes.wait_for(0, "of the rank", SOON)
         assert "of the child" not in processes.text(0)
+
+
+@pytest.mark.slow
+def test_a_machine_that_has_reached_the_first_still_says_that_it_waits_for_a_third(monkeypatch):
+    """It needs no answer to choose its interface, so its first wait for the others is that for their ports."""
+    waits, waited_within = [], []
+
+    @contextmanager
+    def waiting_for(_, whom):
+        waits.append(whom)
+        yield
+        waits.pop()
+
+    def get(key):
+        waited_within.extend(waits)
+        raise dist.DistNetworkError("no third machine has come")
+
+    store = mock.Mock(add=lambda *_: 1, get=get)
+    monkeypatch.setattr(os, "environ", dict(os.environ, GLOO_SOCKET_IFNAME="lo"))
+    monkeypatch.setattr(dist, "is_initialized", lambda: False)
+    monkeypatch.setattr(gloo_interface, "resolve", lambda name: name)
+    monkeypatch.setattr(rendezvous, "waiting_for", waiting_for)
+    monkeypatch.setattr(rendezvous, "_wait_for_store", lambda *_: None)
+    monkeypatch.setattr(rendezvous, "rendezvous", lambda *_, **__: iter([(store, 1, 3)]))
+    place = rendezvous.Place(1, 3, "127.0.0.1", 1, False)
+    with pytest.raises(dopt.SyncError), rendezvous.connecting(place, timedelta(1), needs_gloo=True):
+        pass
+    (whom,) = waited_within
+    assert "other ranks to connect" in whom
