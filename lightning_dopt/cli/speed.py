@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -49,7 +48,7 @@ def add_times(parser: Any) -> None:
 def set_step_seconds(given: Any, words: Sequence[str]) -> None:
     """Check these options, and derive the step of ``-n`` ranks from ``--batch_seconds``."""
     for name in _TIMES:
-        if not 0 <= given[f"{name}_seconds"] < math.inf:
+        if not 0 <= given[f"{name}_seconds"] < float("inf"):
             raise BadInputError(f"--{name}_seconds={given[f'{name}_seconds']:g}: must be a number of at least 0")
     if given.batch_seconds:
         if any(word.startswith("--step_seconds=") for word in words):

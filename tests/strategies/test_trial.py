@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 import torch
 from lightning.pytorch import Callback
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 
 from lightning_dopt import SlowLinkStrategy
 from lightning_dopt.cli.simulate import simulate
@@ -98,6 +98,19 @@ def test_the_command_has_the_options_of_fixed_rounds():
     assert simulate(command[2:]).splitlines()[1].split()[2] == "4"
 
 
+def test_layers_that_were_unfrozen_count_and_those_without_an_optimizer_do_not():
+    def unfreeze(made, module):
+        if made.current_epoch == 1:
+            made.optimizers[0].add_param_group({"params": module.net[0].requires_grad_().parameters()})
+            module.teacher.requires_grad_()
+
+    module = Regressor()
+    module.net[0].requires_grad_(False)
+    module.teacher = torch.nn.Linear(4, 4).requires_grad_(False)
+    (command,) = commands("slow_link", module, max_epochs=2, callbacks=[LambdaCallback(on_train_epoch_start=unfreeze)])
+    assert options_of(command)["parameters"] == sum(weight.numel() for weight in module.net.parameters())
+
+
 def test_there_is_no_command_without_a_timed_round_or_for_what_it_cannot_forecast():
     assert not commands("slow_link", Regressor(), max_steps=9)
     assert commands("slow_link", Regressor(), max_steps=10)
@@ -110,7 +123,7 @@ def test_several_ranks_print_no_command():
 
 
 def test_the_trial_calls_none_of_the_users_code_and_changes_no_result(tmp_path):
-    class Pickles(Callback):
+    class LeavesNothingToPickle(Callback):
         def on_train_epoch_end(self, trainer, module):
             assert trainer.strategy.__getstate__().get("_trial") is None
 
@@ -121,7 +134,9 @@ def test_the_trial_calls_none_of_the_users_code_and_changes_no_result(tmp_path):
         module.register_state_dict_pre_hook(lambda *_: calls.append("state"))
         torch.manual_seed(0)
         with context:
-            printed = commands("slow_link", module, max_epochs=2, callbacks=[ModelCheckpoint(tmp_path), Pickles()])
+            printed = commands(
+                "slow_link", module, max_epochs=2, callbacks=[ModelCheckpoint(tmp_path), LeavesNothingToPickle()]
+            )
         return len(printed), (calls, flat(module).tolist(), torch.rand(1).item())
 
     untimed = mock.patch.object(slow_link, "Trial", return_value=None)
