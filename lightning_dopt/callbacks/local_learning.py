@@ -192,7 +192,7 @@ class LocalLearning(Callback):
             self._final = self._heads_state(trainer)
 
     def _heads_state(self, trainer: Trainer) -> dict[str, Tensor]:
-        """The state of the heads of this replica; a checkpoint's ``state_dict`` is that of the consensus model."""
+        """The state of the heads of this replica; a checkpoint's ``state_dict`` is that of the mean model."""
         assert self.blocks is not None
         strategy = trainer.strategy
         if not isinstance(strategy, ReplicaStrategy) or strategy.engine is None:

@@ -1,6 +1,6 @@
 """The files of replicas next to an ordinary checkpoint.
 
-``epoch=3.ckpt`` is an ordinary Lightning checkpoint with the consensus model. ``epoch=3.ckpt.replicas/<tag>/`` holds one
+``epoch=3.ckpt`` is an ordinary Lightning checkpoint with the mean model. ``epoch=3.ckpt.replicas/<tag>/`` holds one
 checkpoint per rank, without the tensors that another file on its disk has (:mod:`.references`). The main file names its tag
 and is written last, atomically; older tags are removed only then. So a kill at any moment leaves either the previous
 checkpoint or the new one complete. The functions here act on the disk that this rank sees, and other ranks may remove the

@@ -35,7 +35,6 @@ class Tag(IntEnum):
     REDUCTION = 2**29 + 1
     BROADCAST = 2**29 + 2
     LOGGED_VALUE = 2**29 + 3
-    BARRIER = 2**29 + 4
 
 
 def is_by_gloo(tensor: Tensor, group: dist.ProcessGroup | None = None) -> bool:
@@ -70,16 +69,6 @@ def gather(own: Tensor, tag: Tag, group: dist.ProcessGroup | None = None) -> lis
         for work in swap([own] * size, boxes, tag, group):
             work.wait()
     return boxes
-
-
-def has_quicker_barrier() -> bool:
-    """Return whether :func:`barrier` can replace that of the default group. With NCCL, a barrier also waits for the device."""
-    return dist.is_initialized() and dist.get_backend() == "gloo" and 2 < dist.get_world_size() <= MOST_RANKS
-
-
-def barrier() -> None:
-    """Wait for all ranks in one round trip. Gloo's own barrier takes one more whenever their number doubles."""
-    gather(torch.zeros(1, dtype=torch.uint8, device="cpu"), Tag.BARRIER)
 
 
 def broadcast_(tensor: Tensor, source: int, group: dist.ProcessGroup | None, per_machine: int = 1) -> None:

@@ -279,7 +279,7 @@ class ModuleSimulation(Simulation):
             super()._all(part, ranks)
 
     def validate(self) -> list[dict[str, float]]:
-        """Return the metrics of each replica, or only those of the consensus model. Averaging that takes no virtual time."""
+        """Return the metrics of each replica, or only those of the mean model. Averaging that takes no virtual time."""
         if self.job.strategy.evaluate == "local":
             return [rank.validate(for_all=False) for rank in self.ranks]
         if self._is_shared and not self._running_mean:  # after a round, each replica is the server's model
@@ -288,7 +288,7 @@ class ModuleSimulation(Simulation):
             return [self.ranks[0].validate(for_all=True)]
 
     def add_to_running_mean(self, share: float) -> None:
-        """Move the weights that are validated towards the consensus model."""
+        """Move the weights that are validated towards the mean model."""
         # In 16 bits, the small shares of a long run would be rounded away.
         means = [mean.to(torch.promote_types(mean.dtype, torch.float32), copy=True) for mean in self._consensus()]
         for mean, earlier in zip(means, self._running_mean, strict=False):

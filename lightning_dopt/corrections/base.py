@@ -27,7 +27,7 @@ class Context:
         lr: Returns the inner optimizer's current learning rate of a parameter, by name.
         state: Returns the inner optimizer's state tensor of a parameter, by name and key (``KeyError`` if there is none yet).
         inner: Returns the inner optimizer of a parameter, by name, and the group with its options there.
-        means: Weight of each rank's replica in the consensus model; they sum to one.
+        means: Weight of each rank's replica in the mean model; they sum to one.
         norm: Returns the L2 norm over the whole replica, for the norm over the part of it that this rank has.
     """
 

@@ -72,7 +72,7 @@ class Stiefel(Correction):
       rate.
     * Before :class:`ConjugateGradient`: DRCGD.
 
-    The mean of different replicas is not on the manifold: apply :func:`polar` to a consensus model before you use it.
+    The mean of different replicas is not on the manifold: apply :func:`polar` to a mean model before you use it.
 
     Args:
         match: Pattern on parameter names; every match must be a matrix.

@@ -152,7 +152,7 @@ class Places:
         for name, value in values.items():
             self.tensors[name].data = self._homes[name].copy_(value)
         self._gathered = False
-        # The consensus model replaces the tensors after training; the slots then keep the replica's own weights.
+        # The mean model replaces the tensors after training; the slots then keep the replica's own weights.
         if replaced:
             self._strides = {}
             self._homes = {}

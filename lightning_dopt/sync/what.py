@@ -1,6 +1,6 @@
 """What: selects the tensors of a sync.
 
-Frozen parameters are never sent, and tied ones once. Parameters that no sync selects stay local; only the consensus model of
+Frozen parameters are never sent, and tied ones once. Parameters that no sync selects stay local; only the mean model of
 validation and checkpoints averages them.
 
 Optimizer states
@@ -28,7 +28,7 @@ unless the plan has a sync of ``"buffers"``.
 * A value that your code assigns to a buffer during a validation, such as a threshold, stays. As under DDP, all ranks take that
   of the first one.
 * ``running_var`` next to a ``running_mean`` is combined by the law of total variance: ``E[var] + E[mean^2] - E[mean]^2``.
-* ``ReplicaStrategy(..., buffers="local")`` never averages them during training. The consensus model has their average in any
+* ``ReplicaStrategy(..., buffers="local")`` never averages them during training. The mean model has their average in any
   case.
 
 Running statistics are always sent. For other buffers, fixed ranks compare hashes, and send a buffer from the time when it first

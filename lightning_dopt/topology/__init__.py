@@ -61,7 +61,7 @@ A plan checks four properties of its topology before training:
 | ``doubly_stochastic(n)`` | both: mixing ends in the plain mean | |
 | ``reversible(n)`` | ``lambda_i W_ij = lambda_j W_ji`` with stationary weights ``lambda`` | exact diffusion, EXTRA, ``Chebyshev``, lost neighbors |
 
-If columns do not sum to one, mixing keeps the mean weighted by ``stationary(n)``; the consensus model is this mean
+If columns do not sum to one, mixing keeps the mean weighted by ``stationary(n)``; the mean model is this mean
 (``Plan.means(n)``).
 
 ``step`` in ``row(n, rank, step)`` is the number of the round, from 0. A single round may leave some ranks as far apart as

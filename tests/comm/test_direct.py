@@ -8,8 +8,7 @@ import torch.distributed as dist
 
 from lightning_dopt.comm import Ledger, direct, outside, plain
 from lightning_dopt.strategies.base.gain import Gain
-from tests.support.clock import until
-from tests.support.trainer_tools import Regressor, on_ranks, regression, trainer
+from tests.support.trainer_tools import on_ranks
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
@@ -30,30 +29,6 @@ def test_sums_reductions_and_plain_data_of_any_length(size):
             assert plain.broadcast("x" * length * rank, 1) == "x" * length
 
     on_ranks(job, size)
-
-
-def test_no_rank_leaves_the_barrier_before_all_have_entered(tmp_path):
-    def job(rank):
-        assert direct.has_quicker_barrier()
-        for late in range(3):
-            if rank == late:
-                until(lambda late=late: len(list(tmp_path.glob(f"{late}-*"))) == 2)
-            (tmp_path / f"{late}-{rank}").touch()
-            direct.barrier()
-            assert len(list(tmp_path.glob(f"{late}-*"))) == 3
-
-    on_ranks(job, 3)
-
-
-def test_a_barrier_of_the_strategy_still_meets_one_of_torch_on_other_ranks():
-    class Mixes(Regressor):
-        def setup(self, stage):
-            if self.global_rank == 0:
-                self.trainer.strategy.barrier("download")
-            else:
-                dist.barrier()
-
-    on_ranks(lambda _: trainer("slow_link", 3, max_steps=2, limit_val_batches=0).fit(Mixes(), regression()), 3)
 
 
 def test_nested_waits_count_once_and_the_users_own_collectives_never():

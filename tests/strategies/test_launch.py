@@ -1,4 +1,4 @@
-"""All ways to start processes end with the same consensus model on every rank."""
+"""All ways to start processes end with the same mean model on every rank."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def expected(script: Path, tmp_path_factory: pytest.TempPathFactory) -> Tensor:
     """With processes forked by Lightning."""
     folder = tmp_path_factory.mktemp("fork")
     result = forked(script, folder, 1, no_environment, "fork", 2, 1)
-    assert torch.equal(torch.load(folder / "main0.pt"), result)  # the main process gets the consensus model
+    assert torch.equal(torch.load(folder / "main0.pt"), result)  # the main process gets the mean model
     return result
 
 

@@ -196,6 +196,6 @@ def test_gossip_by_its_published_names_under_a_trainer(name: str) -> None:
         return before, float(module.loss(whole)), float(fitter.callback_metrics["comm/bytes"])
 
     results = on_ranks(job, 4)
-    assert len({after for _, after, _ in results}) == 1  # all hold the consensus model
+    assert len({after for _, after, _ in results}) == 1  # all hold the mean model
     assert results[0][1] < 0.7 * results[0][0]
     assert all(sent > 0 for _, _, sent in results)

@@ -31,7 +31,7 @@ class AsyncStrategy(ReplicaStrategy):
     """Trains one replica per process; an :data:`Exchange` changes the weights between optimizer steps.
 
     Between validations and checkpoints no rank waits for another one's step. At these, and at the end of training, all ranks
-    synchronize: they complete pending exchanges, then validate the consensus model or save every replica. A resumed run starts
+    synchronize: they complete pending exchanges, then validate the mean model or save every replica. A resumed run starts
     from this state. It repeats the uninterrupted run bit by bit only if ranks wait for each other, as with a hub and a rule that
     waits for all.
 

@@ -32,7 +32,7 @@ class AsyncGossipStrategy(AsyncStrategy):
     """AD-PSGD, A2CiD2 or DADAO with a Trainer. See :class:`AsyncGossip`.
 
     Between validations and checkpoints no rank waits for another one's gradients. At these, and at the end of training, all
-    ranks synchronize: they complete pending averages, then validate the consensus model or save every replica. A resumed run
+    ranks synchronize: they complete pending averages, then validate the mean model or save every replica. A resumed run
     starts from this state, but does not repeat the uninterrupted one bit by bit.
 
     ``Trainer(strategy="a2cid2")`` and ``Trainer(strategy="dadao")`` set ``momentum``.

@@ -5,7 +5,7 @@ Terms:
 * A **replica** is one copy of the model, on one rank or spread over several.
 * The **driver** calls the engine of a plan around the optimizer steps of a training **loop**, Lightning's or another.
 * The **clock** optimizer is the one with the steps that the plan counts.
-* The **consensus model** is the mean of all replicas. It is **shown** while it stands in the module in place of the
+* The **mean model** is the mean of all replicas. It is **shown** while it stands in the module in place of the
   replica's own weights. The **shared model** is the result of the last round, which each rank keeps as its **anchors**.
 * A **write** is a change of the weights by the user's code, outside the optimizer.
 * A **collective** function must be called on all ranks, in the same order.
@@ -25,7 +25,7 @@ Modules, by their job:
   ``user_collectives`` warn of those that no plan can follow.
 * **Ranks agree** between steps in ``agreement``, which sends ``flags`` and compares ``places``. They agree on rank 0's clock by
   ``time_limits``.
-* **The consensus model** is computed by ``mean_model`` or taken from ``anchor_model``, and ``weights`` swaps it in.
+* **The mean model** is computed by ``mean_model`` or taken from ``anchor_model``, and ``weights`` swaps it in.
 * **Metrics and lines** come from ``meter``, ``log_rows``, ``method_notices``, ``step_samples`` and ``gain``. Callbacks measure
   with ``measured``, ``losses`` and ``copied``.
 """

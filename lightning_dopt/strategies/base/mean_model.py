@@ -1,4 +1,4 @@
-"""The consensus model: the mean of all replicas, in the module during validation and after ``fit``."""
+"""The mean model: the mean of all replicas, in the module during validation and after ``fit``."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _REMARKS = {
 
 
 class _Change(IntEnum):
-    """How callbacks have changed the consensus model in the module. Ranks follow the largest value of any rank."""
+    """How callbacks have changed the mean model in the module. Ranks follow the largest value of any rank."""
 
     NONE = 0
     IN_PLACE = 1
@@ -126,7 +126,7 @@ class MeanModel:
         self._has_told_cost = False
         self._in_own_block = False
 
-        # While the consensus model is shown:
+        # While the mean model is shown:
         self._swap: WeightSwap | None = None
         self._shown_hashes: list[int] = []
         self._shown_addresses: list[int] = []
@@ -162,12 +162,12 @@ class MeanModel:
         return dict(zip(buffers, digests(buffers.values()), strict=True))
 
     def _assigned_buffers(self) -> list[str]:
-        """Return the names of the buffers that the user's code has changed in the consensus model."""
+        """Return the names of the buffers that the user's code has changed in the mean model."""
         return [name for name, now in self._buffer_hashes().items() if now != self._shown_buffers[name]]
 
     @property
     def shown(self) -> bool:
-        """Whether the module holds the consensus model."""
+        """Whether the module holds the mean model."""
         return self._swap is not None
 
     def _choose(self, validates: bool = False) -> Mean:
@@ -342,13 +342,13 @@ class MeanModel:
         self._choose(validates)
         self._swap = self.model(read_only)
         self._swap.toggle()
-        # Hashes and addresses show later whether callbacks have written to the consensus model.
+        # Hashes and addresses show later whether callbacks have written to the mean model.
         self._shown_hashes = self._present_hashes()
         self._shown_addresses = self._present_addresses()
         self._shown_buffers = self._buffer_hashes()
 
     def renew(self) -> None:
-        """Average the weights over all ranks again, if callbacks have replaced the consensus model. Collective."""
+        """Average the weights over all ranks again, if callbacks have replaced the mean model. Collective."""
         if self._swap is None or self.engine.world.size == 1:
             return
         moved = [now != before for now, before in zip(self._present_addresses(), self._shown_addresses, strict=True)]
@@ -402,10 +402,10 @@ class MeanModel:
             buffer.copy_((yield world.all_reduce(values, "consensus", overhead=True)))
 
     def hide(self) -> bool:
-        """Swap the replica's own weights back in, if the module holds the consensus model. Assigned buffers stay.
+        """Swap the replica's own weights back in, if the module holds the mean model. Assigned buffers stay.
 
         Returns:
-            Whether the user's code has replaced the consensus model; then its weights stay.
+            Whether the user's code has replaced the mean model; then its weights stay.
         """
         if self._swap is None:
             return False
@@ -434,7 +434,7 @@ class MeanModel:
         return hide
 
     def leave(self, was_validated: bool = False) -> None:
-        """Leave the consensus model in the module after training, in separate memory. Collective.
+        """Leave the mean model in the module after training, in separate memory. Collective.
 
         The replica's own weights stay in the buffers of the engine, for checkpoints that are saved later.
 

@@ -57,9 +57,6 @@ from lightning_dopt.strategies.base.written import WrittenWeights
 
 T = TypeVar("T")
 
-_AT_START = ("pre_setup", "post_setup", "_CheckpointConnector.resume_end", "run-stage", "_dataloader()")
-"""How the names of Lightning's barriers end. Any other may meet a call of ``torch.distributed.barrier`` on another rank."""
-
 
 class BaseStrategy(RankFiles):
     """Base of all strategies. It stands before ``DDPStrategy`` or ``ModelParallelStrategy`` among the base classes.
@@ -359,10 +356,7 @@ class BaseStrategy(RankFiles):
         """Wait for all ranks, except in a failed run, where some may have ended."""
         if not self.interrupted:
             with self._name_failed_rank(f"barrier {args[0]!r}" if args else "barrier"):
-                if args and str(args[0]).endswith(_AT_START) and direct.has_quicker_barrier():
-                    direct.barrier()
-                else:
-                    super().barrier(*args, **kwargs)  # type: ignore[safe-super]
+                super().barrier(*args, **kwargs)  # type: ignore[safe-super]
 
     @override
     def broadcast(self, obj: T, src: int = 0) -> T:

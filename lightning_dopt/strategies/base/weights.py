@@ -1,4 +1,4 @@
-"""Two sets of weights for one module: the replica's own and the consensus model, swapped in place."""
+"""Two sets of weights for one module: the replica's own and the mean model, swapped in place."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class _Swap:
 
 
 class WeightSwap(_Swap):
-    """Holds the consensus model while the module holds its own weights, and vice versa.
+    """Holds the mean model while the module holds its own weights, and vice versa.
 
     Args:
         engine: Has the parameters and buffers of the module.
@@ -89,7 +89,7 @@ class WeightSwap(_Swap):
 
 
 class LeftWeights(_Swap):
-    """A replica's own weights after training, when the module holds the consensus model in separate memory.
+    """A replica's own weights after training, when the module holds the mean model in separate memory.
 
     Within a ``with`` block they are in the module again.
 

@@ -21,7 +21,7 @@ from lightning_dopt.strategies.elastic.runtime import ElasticEngine, ElasticRoun
 
 
 class AnchorModel(MeanModel):
-    """The anchors, which are equal on all members between rounds, as consensus model. It needs no communication."""
+    """The anchors, which are equal on all members between rounds, as mean model. It needs no communication."""
 
     engine: ElasticEngine
     _shows_anchors = False

@@ -87,13 +87,13 @@ class PipelineEvaluation(WholeModel, PipelineRanks):
         self._share_buffers()
         self._show = self.parts.hide()  # before training they are still on the host
         if self.replicas is not None:
-            self.replicas.consensus.show(validates=True)
+            self.replicas.mean.show(validates=True)
 
     @override
     def on_validation_end(self) -> None:
         """Swap the replica's own weights back in."""
         if self.replicas is not None and self._trainer.state.fn == TrainerFn.FITTING:
-            self.replicas.consensus.hide()
+            self.replicas.mean.hide()
         self._end_hiding()
         super().on_validation_end()
 

@@ -47,34 +47,34 @@ class PipelineReplicas(PlanDriver):
     @override
     def _connect(self) -> None:
         super()._connect()
-        self.consensus = MeanModel(self.engine)
+        self.mean = MeanModel(self.engine)
         """The mean of all replicas."""
 
     @override
     def before_step(self) -> None:
         """Run the syncs that come before the forward pass."""
         self.refuse_new_parameters("PipelineStrategy(pipeline_size=...)")
-        self.consensus.known.forget()
+        self.mean.known.forget()
         super().before_step()
 
     def leave_mean(self, unite_optimizers: Callable[[], None]) -> None:
         """At the end of training, complete the plan and leave the mean of all replicas in the module."""
         self.finish()
         unite_optimizers()
-        self.consensus.model().toggle()
-        self.consensus.known.forget()
+        self.mean.model().toggle()
+        self.mean.known.forget()
 
     def own_state(self) -> dict[str, Any]:
         """This replica's own weights and the engine's state, which the main checkpoint lacks."""
         self.engine.run(self.engine.wait_pending())
-        with self.consensus.own():
+        with self.mean.own():
             weights = copied({name: value for name, value in self.module.state_dict().items() if not is_absent(value)})
             return {"weights": weights, "engine": copied(self.engine.state_dict())}
 
     @override
     def close(self) -> None:
         """Release the engine after a fit, also after an error."""
-        self.consensus.hide()
+        self.mean.hide()
         super().close()
 
 

@@ -57,7 +57,7 @@ class BeforeCallbacks(Callback):
 
     @override
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
-        """Swap in the consensus model."""
+        """Swap in the mean model."""
         self.strategy.before_validation()
         trainer.callbacks.append(AfterCallbacks(self.strategy, self._fit))
 

@@ -1,4 +1,4 @@
-"""Put a replica's own weights into a checkpoint of the consensus model, after the user's hooks have edited that checkpoint."""
+"""Put a replica's own weights into a checkpoint of the mean model, after the user's hooks have edited that checkpoint."""
 
 from __future__ import annotations
 
@@ -95,13 +95,13 @@ def hash_removed(
 
 
 def own_removed(hashes: dict[str, int], own: State) -> dict[str, tuple[int, Tensor]]:
-    """Pair the results of :func:`hash_removed` with the replica's own weights, where these differ from the consensus model."""
+    """Pair the results of :func:`hash_removed` with the replica's own weights, where these differ from the mean model."""
     return {name: (saved, own[name]) for name, saved in hashes.items() if digests([own[name]]) != [saved]}
 
 
 @torch.no_grad()
 def restore_removed(module: nn.Module, removed: dict[str, tuple[int, Tensor]]) -> None:
-    """Replace the consensus model by a replica's own weights, where hooks have put back exactly what they had taken out.
+    """Replace the mean model by a replica's own weights, where hooks have put back exactly what they had taken out.
 
     Args:
         module: Has loaded the checkpoint.

@@ -1,6 +1,6 @@
 """``dopt recipes run bilevel cleaning`` (or ``tuning``): D-SOBA and variants of SPARKLE on two graphs.
 
-Test accuracy and upper loss of the consensus model against what a worker has sent, with centralized SOBA and the classifier
+Test accuracy and upper loss of the mean model against what a worker has sent, with centralized SOBA and the classifier
 alone (no upper level) for comparison. Writes a table, numbers and a figure under ``runs/bilevel``.
 
 Measured on digits with ``--workers 8 --steps 200`` on a machine of 2 cores that others used as well (load 10 to 22), 20 to 45 s per
@@ -93,7 +93,7 @@ class Outcome:
     bytes: list[int] = field(default_factory=list)
     """Sent so far by rank 0."""
     values: dict[str, list[float]] = field(default_factory=dict)
-    """Metrics of the consensus model, by the names of the metrics."""
+    """Metrics of the mean model, by the names of the metrics."""
     seconds: float = 0.0
 
     def late(self, metric: str) -> float:

@@ -66,7 +66,7 @@ class Classifier(BilevelModule):
         return functional.cross_entropy(self.net(batch[0]), batch[1])
 
     def validation_step(self, batch: Batch, batch_idx: int, dataloader_idx: int = 0) -> None:
-        """Log what the consensus model gives."""
+        """Log what the mean model gives."""
         pictures, labels, _ = batch
         logits = self.net(pictures)
         options: dict[str, Any] = {"sync_dist": True, "batch_size": len(labels), "add_dataloader_idx": False}

@@ -57,7 +57,7 @@ class Outcome:
 class SmallNet(LightningModule):
     """Two convolutions and a linear layer, trained with SGD; without buffers that replicas could disagree on.
 
-    Measures two models in one validation, which must see the consensus model: that one, and each worker's own.
+    Measures two models in one validation, which must see the mean model: that one, and each worker's own.
 
     Args:
         in_chans: channels of the images.
@@ -85,7 +85,7 @@ class SmallNet(LightningModule):
         return functional.cross_entropy(self.net(batch[0]), batch[1])
 
     def validation_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
-        """Log both accuracies, the loss of the consensus model, and bytes."""
+        """Log both accuracies, the loss of the mean model, and bytes."""
         strategy = self.trainer.strategy
         assert isinstance(strategy, ReplicaStrategy)
         assert strategy.world is not None

@@ -1,4 +1,4 @@
-"""Asynchronous gossip under the Trainer: the consensus model, what is saved, and resuming."""
+"""Asynchronous gossip under the Trainer: the mean model, what is saved, and resuming."""
 
 from __future__ import annotations
 
