@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import secrets
 
 from lightning_dopt_command.errors import RefusalError
 from lightning_dopt_command.hosted import addresses, findings, host_end
@@ -56,7 +55,7 @@ async def host(options: HostOptions, folder: Folder, launcher: Launcher) -> int:
     host_end.withdraw(folder)
     roster = Roster(folder.path / layout.MACHINES, options.machines, folder.name if options.command else "")
     if not any((folder.path / name).exists() for name in (seeds.FILE, places.MACHINE)):
-        seeds.write(folder.path, seeds.derived_from(secrets.token_hex()))
+        seeds.write(folder.path, seeds.draw())
     switchboard = Switchboard(roster, folder.name, launcher.word, options.lockstep, seeds.read(folder.path))
     routes = {("GET", messages.PATH): switchboard.answer}
     service = server.Host(folder.path, options.port, options.bind, name=folder.name, routes=routes)

@@ -62,8 +62,7 @@ async def join(place: places.RunPlace, folder: Folder, launcher: Launcher) -> in
         RefusedError: the host has another certificate, or does not accept the invitation.
     """
     if place.invitation is None:
-        if folder.earlier is None or folder.earlier.store != place.url:
-            seeds.write(folder.path, seeds.derived_from(place.url.rstrip("/")))
+        seeds.write(folder.path, await _seed_in_folder(place) if os.path.isdir(place.url) else seeds.draw())
         folder.remember(place, hosts=False)
         return await launcher.train(place)
     async with launcher.connected(place) as uplink:
@@ -80,6 +79,16 @@ async def join(place: places.RunPlace, folder: Folder, launcher: Launcher) -> in
                 break
     await asyncio.gather(_say_goodbye(place, folder.name), _say_goodbye(place, folder.starting_name))
     return status
+
+
+async def _seed_in_folder(place: places.RunPlace) -> int:
+    """Return the seed of the run in a shared folder, or else a new one on which machines that start together agree."""
+    with suppress(OSError, ValueError):  # the command names the problem, and may set the secret itself
+        if run := await log.open_run(client.Client(place.open(), 0.0, print), os.environ.get(log.SECRET)):
+            return int(run.get("seed", seeds.UNSTORED))
+    # These do not depend on the mount path, and change when the folder is emptied.
+    state = os.stat(place.url)
+    return seeds.draw(f"{state.st_ino} {state.st_mtime_ns}")
 
 
 async def _train(place: places.RunPlace, folder: Folder, launcher: Launcher, is_reached: bool) -> int:

@@ -1,12 +1,12 @@
 """The seed of a run, which a launcher gives its command until that trains, so that all machines split their data alike.
 
-A host draws it. A launcher at a bucket may lack the keys, so it begins with a hash of the address. The run's manifest decides:
-a command that finds another seed there notes it in the machine's folder, and is started again.
+A host draws it, and a launcher at a shared folder reads it there. At a bucket only the command may have the keys, so the launcher
+draws one. The run's manifest decides: a command that finds another seed there notes it in the machine's folder, and is started again.
 """
 
 from __future__ import annotations
 
-import hashlib
+import random
 from pathlib import Path
 
 from lightning_dopt_command import atomic
@@ -17,9 +17,9 @@ UNSTORED = 29_600_417
 """The seed of the runs and folders that have stored none. Their held-out rows follow from it."""
 
 
-def derived_from(text: str) -> int:
-    """Return a seed that NumPy takes too. It is never 0, which stands for none."""
-    return 1 + int(hashlib.sha256(text.encode()).hexdigest(), 16) % (2**31 - 1)
+def draw(source: str | None = None) -> int:
+    """Return a seed that NumPy takes too: a random one, or that of a text. It is never 0, which stands for none."""
+    return random.Random(source).randrange(1, 2**31)
 
 
 def read(folder: Path) -> int:

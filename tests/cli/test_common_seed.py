@@ -3,6 +3,7 @@
 import json
 import random
 import re
+import shutil
 import sys
 from pathlib import Path
 
@@ -124,18 +125,45 @@ trainer("slow_link", 1, max_steps=int(sys.argv[1])).fit(Regressor(), regression(
 """
 
 
+def trained(machines, address, folder, steps):
+    """Return what each start of the command has drawn."""
+    command = ["--", sys.executable, "-c", TRAINS, steps]
+    started = machines.start("join", address, "--dir", folder, *command, variables={"PYTHONPATH": str(ROOT)})
+    assert started.status(300) == 0, started.said
+    assert "Traceback" not in started.said
+    return re.findall("drawn .*\n", started.said)
+
+
 @pytest.mark.slow
-def test_a_new_machine_starts_again_with_the_seed_of_a_stored_run(machines):
-    def train(folder, steps):
-        command = ["--", sys.executable, "-c", TRAINS, steps]
-        started = machines.start("join", "run", "--dir", folder, *command, variables={"PYTHONPATH": str(ROOT)})
-        assert started.status(300) == 0, started.said
-        return re.findall("drawn .*\n", started.said)
+def test_a_shared_folder_has_its_seed_under_any_path_until_it_is_emptied(machines):
+    def first_draw(address, folder):
+        started = machines.start("join", address, "--dir", folder, *DRAWS)
+        line = drawn(started)
+        ended(started)
+        return line
 
     Path("run").mkdir()
-    (own,) = train("a", 4)
+    Path("mount").symlink_to("run")
+    before = first_draw("mount", "b")
+    assert trained(machines, "run", "a", 4) == [before] == [first_draw("mount", "c")]
+
     stored = Path("run", log.RUN)
     manifest = json.loads(Checksum().unwrap(log.RUN, stored.read_bytes()))
     del manifest["manifest"]["seed"]
     stored.write_bytes(Checksum().wrap(log.RUN, json.dumps(manifest).encode()))
-    assert train("b", 8) == [own, OF_EARLIER_RELEASES]
+    assert first_draw("run", "d") == OF_EARLIER_RELEASES
+
+    for entry in Path("run").iterdir():
+        shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+    assert first_draw("run", "a") not in (before, OF_EARLIER_RELEASES)
+
+
+@pytest.mark.slow
+def test_at_a_bucket_each_run_has_its_own_seed_and_a_further_machine_starts_again_with_it(machines):
+    bucket = Path("run").absolute().as_uri()  # the launcher reads no address with a scheme
+    (of_run,) = trained(machines, bucket, "a", 4)
+    own, second = trained(machines, bucket, "b", 8)
+    assert own != second == of_run
+    shutil.rmtree("run")
+    started = machines.start("join", bucket, "--dir", "a", *DRAWS)
+    assert drawn(started) != of_run

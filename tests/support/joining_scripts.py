@@ -70,7 +70,7 @@ class JoiningScript:
     @property
     def _may_spoil_the_run(self):
         has_own_metric = self.metric == "exact" and self.split != "same" and self.sanity_steps > 0
-        return self.gather not in ("none", "at the end") or self.rate == "by hand" or has_own_metric
+        return self.rate == "by hand" or has_own_metric
 
     def run(self, folder):
         """Return the outcomes of the machines, after checking that none has ended but a newcomer that had not contributed."""

@@ -13,7 +13,6 @@ from torch.utils.data import Subset
 
 from lightning_dopt.checkpoints._private_loops import training_loaders
 from lightning_dopt.checkpoints.resumable_loader import unwrapped
-from lightning_dopt.errors import RefusalError
 from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.machine.datasets import evidence_of, keyed_hash, spread
 from lightning_dopt.strategies.machine.samplers import twin_of
@@ -23,16 +22,12 @@ _STORED = 1024
 """About so many rows stand for a larger part."""
 
 
-def require_seed_of_run(manifest: Mapping[str, Any]) -> None:
-    """Let the launcher start the command again, if the run has another seed. The command's first fit decides.
-
-    Raises:
-        ValueError: the command has drawn from another seed.
-    """
-    seed, folder = manifest.get("seed", seeds.UNSTORED), launcher.folder()
-    if folder and seed and seed != int(os.environ.get(seeds.VARIABLE, seed)) and not launcher.taken():
+def require_seed_of_run(seed: int) -> None:
+    """End the command if it has drawn from another seed, so that its launcher starts it again. Its first fit decides."""
+    folder = launcher.folder()
+    if folder and seed != int(os.environ.get(seeds.VARIABLE, seed)) and not launcher.taken():
         seeds.write(folder, seed)
-        raise RefusalError("the run has another seed, so the launcher starts the command again with that")
+        raise SystemExit("starting the command once more, with the seed of the run")
 
 
 def end_common_seed() -> bool:

@@ -12,13 +12,11 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "cause"),
     [
-        (JoiningScript(gather="to log"), "all_gather"),
-        (JoiningScript(gather="in the loss", event="start together"), "all_gather"),
         (JoiningScript(rate="by hand", step=8), "sets its learning rate itself"),
         (JoiningScript(rate="by hand", split="guest has more", step=8), "sets its learning rate itself"),
         (JoiningScript(metric="exact", split="other order", sanity_steps=2), "the metric 'auroc'"),
     ],
-    ids=["gather", "gather from the start", "a shorter run", "a longer run", "metric"],
+    ids=["a shorter run", "a longer run", "metric"],
 )
 def test_a_newcomer_that_would_spoil_the_run_is_turned_away(tmp_path, script, cause):
     _, newcomer = script.run(tmp_path)
@@ -29,14 +27,16 @@ def test_a_newcomer_that_would_spoil_the_run_is_turned_away(tmp_path, script, ca
 @pytest.mark.parametrize(
     ("script", "kind"),
     [
+        (JoiningScript(gather="to log"), "gather"),
+        (JoiningScript(gather="in the loss", event="start together"), "gather"),
         (JoiningScript(gather="from epoch 2", step=4), "gather"),
         (JoiningScript(gather="from epoch 2", event="guest crashes", step=26), "gather"),
         (JoiningScript(split="other order"), "validation"),
         (JoiningScript(split="host has all"), "validation"),
     ],
-    ids=["gather", "gather after a restart", "leaks of both", "the host trains on the newcomer's rows"],
+    ids=["to log", "in the loss", "gather", "after a restart", "leaks of both", "the host trains on the newcomer's rows"],
 )
-def test_what_is_found_later_ends_no_machine(tmp_path, script, kind):
+def test_other_findings_end_no_machine(tmp_path, script, kind):
     for outcome in script.run(tmp_path):
         assert outcome.status == 0
         assert kind in findings(outcome)

@@ -59,7 +59,8 @@ def find(rounds: SiteRounds, kind: str, line: str) -> None:
         rank_zero_warn(line)
     elif check.exchange is not None:
         check.exchange.found.setdefault(kind, line)
-        if kind == "schedule" or (kind == "gather" and check.is_in_step):  # a gather between steps only reports
+        # A gather covers one machine with or without a newcomer, so turning that away would mend nothing.
+        if kind == "schedule":
             check.fault = line
 
 
@@ -68,7 +69,6 @@ class SelfCheck(Feature):
 
     exchange: CheckExchange | None = None
     """On rank 0 only."""
-    is_in_step = False
     fault = ""
     """Why the run would train something else than its script means, once this machine takes part."""
     failed_hook = ""
@@ -210,14 +210,9 @@ class SelfCheck(Feature):
     @override
     def before_step(self) -> None:
         """Note the learning rate. One that is a tensor would have to be read from its device."""
-        self.is_in_step = True
         rates = [group.get("lr") for optimizer in self.rounds.loop.optimizers[:1] for group in optimizer.param_groups]
         self._last_rate = max((rate for rate in rates if isinstance(rate, float | int)), default=0.0)
         self._highest_rate = max(self._highest_rate, self._last_rate)
-
-    @override
-    def after_step(self) -> None:
-        self.is_in_step = False
 
     @override
     def finished(self) -> None:
