@@ -449,7 +449,7 @@ def test_a_late_machine_trains_and_is_told_if_a_hook_fails_before_it_anneals(tmp
 
     first, late = hosted(partial(fit, model=Averaging, max_epochs=3), tmp_path / "plain", late=20)
     assert first.result.read == [1]
-    assert "the rest of Averaging.on_train_epoch_end is left out" in late.said
+    assert "Averaging.on_train_epoch_end fails without the batches that this machine has missed" in late.said
     assert_one_validated_model([first, late])
 
     runs = hosted(partial(fit, model=Guarded, max_epochs=3), tmp_path / "guarded", late=20)

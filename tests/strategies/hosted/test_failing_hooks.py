@@ -1,14 +1,19 @@
-"""A hook that fails without batches leaves the module as it is, and keeps a newcomer out only if it has missed a decay."""
+"""A hook that fails without batches leaves the module as it is, and keeps a newcomer out only if that then differs from the run."""
 
 import copy
 import pickle
+import time
+from types import SimpleNamespace
 
 import pytest
 import torch
 from lightning.pytorch import Callback
+from torch.optim import lr_scheduler
 
-from tests.support.hosted_scripts import hosted
+from lightning_dopt_command.store.log import at
+from tests.support.hosted_scripts import findings, hosted
 from tests.support.trainer_tools import Regressor, regression
+from tests.support.virtual_sites import files, records
 
 pytestmark = pytest.mark.slow
 
@@ -45,10 +50,88 @@ def test_a_callback_may_copy_the_module_in_a_missed_epoch(tmp_path):
     assert [outcome.result for outcome in hosted(script, tmp_path, late=36)] == [6, 6]
 
 
-def test_a_newcomer_that_has_missed_a_decay_is_turned_away(tmp_path):
+class ByHand(Regressor):
+    """Changes its optimizer after a mean over the epoch, which has 18 steps."""
+
+    def __init__(self, habit):
+        super().__init__()
+        self.habit, self.losses = habit, []
+        self.automatic_optimization = habit != "manual"
+        self.net[0].requires_grad_(habit not in ("group", "thaw"))
+
+    def training_step(self, batch, batch_idx):
+        loss = self.loss(batch)
+        self.losses.append(loss.detach())
+        if not self.automatic_optimization:
+            self.optimizers().zero_grad()
+            self.manual_backward(loss)
+            self.optimizers().step()
+        return loss
+
+    def on_train_epoch_end(self):
+        torch.stack(self.losses).mean()
+        self.losses.clear()
+        self.scheduler.step()
+        if self.current_epoch == 0:
+            self.net[0].requires_grad_(True)
+            if self.habit == "group":
+                self.trainer.optimizers[0].add_param_group({"params": self.net[0].parameters()})
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD((self.net[2] if self.habit == "group" else self).parameters(), 0.05)
+        self.scheduler = SCHEDULERS.get(self.habit, lambda _: SimpleNamespace(step=int))(optimizer)
+        return ([optimizer], [self.scheduler]) if self.habit == "manual" else optimizer
+
+
+SCHEDULERS = {
+    "decay": lambda optimizer: lr_scheduler.ExponentialLR(optimizer, 0.95),
+    "manual": lambda optimizer: lr_scheduler.ExponentialLR(optimizer, 0.95),
+    "warm-up": lambda optimizer: lr_scheduler.LinearLR(optimizer),
+    "later decay": lambda optimizer: lr_scheduler.MultiStepLR(optimizer, [100]),
+}
+
+
+def with_newcomer(folder, habit, late):
+    def script(machine):
+        while machine.number and not (folder / "objects" / at("rounds", late)).exists():
+            time.sleep(0.01)
+        machine.trainer(max_epochs=5).fit(module := ByHand(habit), regression(72))
+        return module.net[0].weight.requires_grad
+
+    return hosted(script, folder, late=late, check=False)
+
+
+JOINS = pytest.mark.parametrize("late", [18, 26], ids=["as an epoch ends", "within an epoch"])
+
+
+@JOINS
+@pytest.mark.parametrize(("habit", "cause"), [("group", "no optimizer"), ("decay", "rate"), ("warm-up", "rate")])
+def test_a_newcomer_that_differs_from_the_run_is_turned_away_before_it_contributes(tmp_path, habit, cause, late):
+    host, newcomer = with_newcomer(tmp_path, habit, late)
+    assert (host.status, newcomer.status) == (0, 1)
+    refusal = newcomer.said.rpartition("RefusalError")[2]
+    assert f"joins at step {late}:" in newcomer.said
+    assert cause in refusal
+    assert "ByHand.on_train_epoch_end fails" in refusal
+    counted = {offer["name"] for record in records(files(tmp_path / "objects")) for offer in record["counted"]}
+    assert counted == {"machine0"}
+
+
+@JOINS
+@pytest.mark.parametrize("habit", ["thaw", "manual", "later decay"])
+def test_a_newcomer_that_can_follow_the_run_is_let_in(tmp_path, habit, late):
+    host, newcomer = with_newcomer(tmp_path, habit, late)
+    assert (host.status, newcomer.status) == (0, 0)
+    assert "fails without the batches" in newcomer.said
+    assert not findings(newcomer)
+    assert newcomer.result
+    assert newcomer.batches[-1].lr == pytest.approx(host.batches[-1].lr)
+
+
+def test_a_newcomer_that_has_missed_several_decays_is_turned_away(tmp_path):
     def script(machine):
         machine.trainer(max_epochs=8).fit(WithMean(0.5), regression(64))
 
     host, newcomer = hosted(script, tmp_path, late=68, check=False)
     assert (host.status, newcomer.status) == (0, 1)
-    assert "times the run's learning rate, since WithMean.on_train_epoch_end fails" in newcomer.said
+    assert "another learning rate than the run, since WithMean.on_train_epoch_end fails" in newcomer.said

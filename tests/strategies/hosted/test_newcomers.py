@@ -34,7 +34,14 @@ def test_a_newcomer_that_would_spoil_the_run_is_turned_away(tmp_path, script, ca
         (JoiningScript(split="other order"), "validation"),
         (JoiningScript(split="host has all"), "validation"),
     ],
-    ids=["to log", "in the loss", "gather", "after a restart", "leaks of both", "the host trains on the newcomer's rows"],
+    ids=[
+        "to log",
+        "in the loss",
+        "gather",
+        "after a restart",
+        "leaks of both",
+        "the host trains on the newcomer's rows",
+    ],
 )
 def test_other_findings_end_no_machine(tmp_path, script, kind):
     for outcome in script.run(tmp_path):
