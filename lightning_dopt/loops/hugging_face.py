@@ -180,7 +180,7 @@ class AttachedTrainer:
         trainer = self.trainer
         loader = trainer.callback_handler.train_dataloader
         periods = list(self._periods("save", "eval").values())
-        if run.at_site and run.rounds.rules.has_launcher and sized_len(loader):
+        if run.at_site and run.rounds.options.has_launcher and sized_len(loader):
             run.rounds.loaders.shares_epochs = True
             run.order_loader(loader)
             run.loop.epochs = TrainerEpochs(trainer, run.loop, run.rounds)
@@ -466,7 +466,7 @@ class AttachedTrainer:
     def _finish_with(self, load: Callable[[], None]) -> None:
         """Finishing leaves the mean model in the module, so it must come before the best one is loaded."""
         run = self.run
-        if not run.at_site or not run.rounds.rules.has_launcher:
+        if not run.at_site or not run.rounds.options.has_launcher:
             run.finish()
             load()
             return

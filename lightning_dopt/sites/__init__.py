@@ -49,7 +49,7 @@ Start with ``site``, which a training loop calls, and then read ``modes`` and ``
 
 ==================  ===========================================================================================
 a site              ``site``, ``modes``, ``options``, ``member`` (its identity), ``steps``, ``live``, ``presence``
-what a run has      ``rules`` (by its options), ``features/`` (calendar, untrained tensors, variates and others)
+what a run has      ``features/`` (calendar, untrained tensors, variates and others)
 earlier releases    ``stored`` (the door to the migrations)
 joining             ``joining`` (checks, and a number), ``agreement`` (on the model), ``start``, ``shortcuts``
 a round             ``rounds``, ``sender``, ``closer``, ``offers``, ``results``, ``history``, ``standing``

@@ -34,7 +34,7 @@ async def agree_on_model(
     Raises:
         ValueError: the run has a different model.
     """
-    fitted = layout.plan.fit_link and entry.rules.store_decides
+    fitted = layout.plan.fit_link and entry.options.store_decides
     layout = layout.with_options(fitted=fitted, rotates=layout.wants_rotation)
     hosted = await _copy_to_host(entry, layout.describe() | about)
     if hosted is not None:

@@ -63,7 +63,8 @@ class Member(RunEntry):
     @property
     def may_train_offline(self) -> bool:
         """Whether it continues while the store is silent. A robust plan trusts no single site."""
-        return self.rules.store_decides and not (self.rules.waits or self.layout.robust)
+        waits_for_others = not self.options.pace or self.options.min_sites > 1
+        return self.options.store_decides and not (waits_for_others or self.layout.robust)
 
     @property
     def is_large(self) -> bool:

@@ -61,8 +61,7 @@ class Mode(ABC):
         self.history = site.history
         self.client = site.client
 
-    @abstractmethod
-    def begin(self) -> None:
+    def begin(self) -> None:  # noqa: B027  online, each round has its own task
         """Start its work in the background."""
 
     @property
@@ -82,17 +81,16 @@ class Mode(ABC):
             return 1
         return closing.replicas(self.history.head.counted)
 
-    @abstractmethod
     def unchanging(self) -> AbstractAsyncContextManager[Any]:
         """Within the block, nothing in the background changes :attr:`anchors`."""
+        return nullcontext()
 
-    @abstractmethod
-    def make_room(self) -> None:
+    def make_room(self) -> None:  # noqa: B027  offline, rejoining uses all anchors in the background
         """Free as much memory as a copy of the model takes, until the next outer step."""
 
-    @abstractmethod
     async def lacks_constants(self) -> bool:
         """Return whether it is known that no site has stored what an exported model needs besides the anchors."""
+        return False
 
     @abstractmethod
     async def state_dict(self, copies: bool = True, copies_live: bool = False) -> dict[str, Any] | None:
@@ -109,9 +107,9 @@ class Mode(ABC):
     def next_sync(self) -> int:
         """Return the next step with something to do."""
 
-    @abstractmethod
     def skip(self, until: float) -> int:
         """See :meth:`Site.skip`."""
+        return 0
 
     @abstractmethod
     async def take_due(self) -> None:
@@ -143,10 +141,6 @@ class Online(Mode):
         super().__init__(site)
         self.anchors = self.history.anchors
 
-    @override
-    def begin(self) -> None:
-        """Start nothing: each round has its own task."""
-
     @property
     @override
     def step(self) -> int:
@@ -156,10 +150,6 @@ class Online(Mode):
     @override
     def model_id(self) -> str:
         return self.history.head.digest
-
-    @override
-    def unchanging(self) -> AbstractAsyncContextManager[Any]:
-        return nullcontext()
 
     @override
     def make_room(self) -> None:
@@ -306,14 +296,6 @@ class Offline(Mode):
         return self.model.stepping
 
     @override
-    def make_room(self) -> None:
-        """Free nothing: rejoining uses all anchors in the background."""
-
-    @override
-    async def lacks_constants(self) -> bool:
-        return False
-
-    @override
     async def state_dict(self, copies: bool = True, copies_live: bool = False) -> dict[str, Any]:
         # While the site rejoins, the anchors lack many steps.
         held = self.anchors.values() if self.model.holds else ()
@@ -334,10 +316,6 @@ class Offline(Mode):
 
     def _next_round(self) -> int:
         return max(self.model.round.step, self.counter.synced_at + 1)
-
-    @override
-    def skip(self, until: float) -> int:
-        return 0
 
     @override
     async def take_due(self) -> None:

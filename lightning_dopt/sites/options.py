@@ -40,6 +40,16 @@ class SiteOptions:
     weight: Weight = None
     offload: Offload = "auto"
 
+    @property
+    def has_launcher(self) -> bool:
+        """Whether epochs and the end belong to the run. Without a launcher, each site has its own."""
+        return self.folder is not None
+
+    @property
+    def store_decides(self) -> bool:
+        """Whether the store can decide between the objects of two sites. That of a named closer cannot."""
+        return self.closer is None
+
     def __post_init__(self) -> None:
         _check_name("name", self.name)
         if self.closer is not None:

@@ -101,18 +101,15 @@ class OfferSender:
         offer = replace(self.pace.with_times(offer), step=due.step, reached=due.step, parent=parent.digest, signs=signs)
         return await self._round(offer, live, parent, True, listeners)
 
-    async def round(
-        self, offer: Offer, live: dict[FlatFragment, Tensor], parent: Record | None = None, is_early: bool = False
-    ) -> Outcome:
+    async def round(self, offer: Offer, live: dict[FlatFragment, Tensor], is_early: bool = False) -> Outcome:
         """Upload, wait for the record, and download its result; training may continue meanwhile.
 
         Args:
             offer: This site's offer.
             live: The values of the round's fragments. It is emptied.
-            parent: The record before this round; ``None`` means the last that this site has applied.
             is_early: Whether the other sites may still have to take all steps before this round.
         """
-        return await self._round(offer, live, parent or self.history.head, is_early, self._announce(live))
+        return await self._round(offer, live, self.history.head, is_early, self._announce(live))
 
     def _announce(self, fragments: Collection[FlatFragment]) -> list[OnEncoded]:
         answers = [hook(fragments) for hook in self.on_send]
@@ -176,8 +173,6 @@ class OfferSender:
     async def _result(self, record: Record, messages: Messages, parent: Record, due: Round) -> Result | None:
         """Download the result of a round, and beside it what the features need."""
         downloads = [work for feature in self.features for work in feature.downloads(record, due.fragments)]
-        if not downloads:
-            return await self.history.result(record, messages, parent)
         result = asyncio.ensure_future(self.history.result(record, messages, parent))
         await asyncio.gather(result, *downloads)
         return result.result()
@@ -266,10 +261,7 @@ class _OfferUpload:
         # The pieces come first, since the offer says that they exist.
         pieces = each(self._write_piece, self._numbers, min(snapshots.UPLOADS, len(self.pieces)))
         others = [self.client.write(attachment_key(self.offer, name), content) for name, content in attachments.items()]
-        if others:
-            await asyncio.gather(pieces, *others)
-        else:
-            await pieces
+        await asyncio.gather(pieces, *others)
         if self.pieces:
             seconds = max(now() - began, 1e-6)
             pace.upload_rate = self._nbytes / seconds

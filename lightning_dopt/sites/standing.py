@@ -65,23 +65,13 @@ class Standing:
             self._first = offer
         if offer.samples:
             self._open[offer.step] = offer
-        if not offer.returns:
-            self.checked(offer.problem != log.NOT_FINITE, offer.name, offer.step)
-
-    def checked(self, finite: bool, name: str, step: int) -> None:
-        """Note whether the weights of the site with a name were finite in a round.
-
-        Raises:
-            FloatingPointError: they have not been for several rounds.
-        """
-        if finite:
-            self.not_finite = 0
+        if offer.returns:
             return
-        self.not_finite += 1
+        self.not_finite = self.not_finite + 1 if offer.problem == log.NOT_FINITE else 0
         if self.not_finite >= MISSES:
             raise FloatingPointError(
-                f"machine {name}, step {step}: its weights were not finite in {MISSES} rounds in a row, and it leaves "
-                "the run; check its data, precision and learning rate"
+                f"machine {offer.name}, step {offer.step}: its weights were not finite in {MISSES} rounds in a row, and it "
+                "leaves the run; check its data, precision and learning rate"
             )
 
     def reset(self, name: str, step: int) -> None:

@@ -20,6 +20,7 @@ FINDINGS = {
     "data": "machines have the same samples, and cannot divide them",
     "validation": "a machine trains on another's validation data",
     "schedule": "the learning-rate schedule does not fit the run",
+    "hook": "a failed hook has left a machine with another optimizer",
     "gather": "all_gather covers only one machine",
     "state": "the machines have ended with different models",
 }

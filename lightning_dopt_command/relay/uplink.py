@@ -13,7 +13,6 @@ from lightning_dopt_command.relay import messages
 from lightning_dopt_command.relay.channels import Channels
 from lightning_dopt_command.relay.messages import Report, View
 from lightning_dopt_command.relay.tasks import is_set_within, keep_queue_short
-from lightning_dopt_command.store.host import wire
 from lightning_dopt_command.store.host.dialer import FAILURES, Dialer, proxy_for
 from lightning_dopt_command.store.host.invitation import Invitation
 from lightning_dopt_command.store.host.resolver import Resolver
@@ -54,7 +53,7 @@ class Uplink:
 
     async def run(self) -> None:
         """Keep the connection until this is cancelled."""
-        dialer = Dialer(self._invitation, self._proxy, self._launch, wire.BBR, Resolver())
+        dialer = Dialer(self._invitation, self._proxy, self._launch, Resolver())
         pause = _FIRST_PAUSE
         try:
             while True:

@@ -18,6 +18,7 @@ from lightning_dopt_command import system
 from lightning_dopt_command.slow import kernel
 from lightning_dopt_command.slow.kernel import SetupError
 from lightning_dopt_command.slow.output import say
+from lightning_dopt_command.system.signals import ending
 
 SETUP_FAILED = 125
 """Exit status if the command could not be started, as with ``env`` and ``timeout``."""
@@ -34,9 +35,9 @@ def run(job: Callable[[list[int]], int]) -> int:
 
     def first_process() -> int:
         signals: list[int] = []
-        for number in _signals():
+        for number in ending():
             signal.signal(number, lambda number, _: signals.append(number))
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _signals())
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, ending())
         try:
             kernel.isolate_mounts()
         except OSError as error:
@@ -63,13 +64,6 @@ def exit_status(waited: int) -> int:
 _RIGHTS = "run as root, or allow unprivileged user namespaces; a Docker container needs --privileged"
 
 
-def _signals() -> list[signal.Signals]:
-    """The signals that are passed on; under ``nohup`` a hang-up is not."""
-    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
-        return [signal.SIGINT, signal.SIGTERM]
-    return [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]
-
-
 def _unshare() -> None:
     user, group = os.geteuid(), os.getegid()
     flags = kernel.NEW_NETWORK | kernel.NEW_MOUNTS | kernel.NEW_PROCESSES
@@ -88,7 +82,7 @@ def _in_child(job: Callable[[], int]) -> int:
     """Run ``job`` in a child that ends with this process; pass signals on to it, and return its exit status."""
     sys.stdout.flush()
     sys.stderr.flush()
-    signal.pthread_sigmask(signal.SIG_BLOCK, _signals())  # until parent and child have their handlers
+    signal.pthread_sigmask(signal.SIG_BLOCK, ending())  # until parent and child have their handlers
     child = os.fork()
     if child == 0:
         status = SETUP_FAILED
@@ -106,8 +100,8 @@ def _in_child(job: Callable[[], int]) -> int:
         with suppress(ProcessLookupError):
             os.kill(child, number)
 
-    before = {number: signal.signal(number, forward) for number in _signals()}
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, _signals())
+    before = {number: signal.signal(number, forward) for number in ending()}
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, ending())
     try:
         return exit_status(os.waitpid(child, 0)[1])
     finally:

@@ -1,7 +1,8 @@
 """The seed of a run, which a launcher gives its command until that trains, so that all machines split their data alike.
 
 A host draws it, and a launcher at a shared folder reads it there. At a bucket only the command may have the keys, so the launcher
-draws one. The run's manifest decides: a command that finds another seed there notes it in the machine's folder, and is started again.
+draws one. The run's manifest decides: a command that finds another seed there notes it in the machine's folder, and is started
+again.
 """
 
 from __future__ import annotations

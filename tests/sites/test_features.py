@@ -9,7 +9,6 @@ from lightning.pytorch import LightningModule
 
 from lightning_dopt.sites.features.base import SiteFeature, attachment_key
 from lightning_dopt.sites.options import SiteOptions
-from lightning_dopt.sites.rules import Rules
 from lightning_dopt.strategies.machine.features import FEATURES, features_of
 from lightning_dopt.strategies.machine.features.base import Feature
 from tests.support.hosted_scripts import hosted
@@ -84,4 +83,4 @@ def test_a_feature_is_added_through_its_hooks_alone(tmp_path, monkeypatch):
 
 
 def test_a_launched_machine_has_all_features():
-    assert features_of(Rules.of(LAUNCHED)) == list(FEATURES)
+    assert features_of(LAUNCHED) == list(FEATURES)

@@ -246,7 +246,7 @@ class Untrained(SiteFeature):
         self._behind = behind
         self._looked_at = step = self.site.head.step
         changed = await self.tensors.changed(without=self._trained.union(site.rounds.freezing.waiting))
-        blob = await states.blob_of(site.client, changed, self.epoch if site.member.rules.has_launcher else None)
+        blob = await states.blob_of(site.client, changed, self.epoch if site.member.options.has_launcher else None)
         self._rest(began)
         # An empty state replaces one with weights that are trained again.
         if (changed or self._stored_hash) and blob.digest != self._stored_hash:
@@ -328,7 +328,7 @@ class Untrained(SiteFeature):
         async def look() -> bool | None:
             return await states.exists(client, head.step, name) or None
 
-        wait = 0.0 if is_best and member.rules.store_decides else self._head_start(blob.size)
+        wait = 0.0 if is_best and member.options.store_decides else self._head_start(blob.size)
         if not await polled(client, look, "the last weights of another machine", wait):
             await states.write(client, head.step, member.site, name, blob, alone=member.options.closer is not None)
         return await states.read(client, head.step, name, known=[blob.digest])

@@ -52,7 +52,7 @@ class RoundsCallback(Callback):
                 self._metrics = SharedMetrics(trainer, sharing)
                 if self._staying:
                     self._metrics.refuse_early(self._staying)
-            elif self.rounds.rules.has_launcher:
+            elif self.rounds.options.has_launcher:
                 rank_zero_info("With closer=..., metrics and the best checkpoint cover this machine only")
         return self._metrics
 

@@ -175,8 +175,7 @@ class AtSite(BaseStrategy):
         """The number that the run has given this site's name, from the hooks ``prepare_data`` and ``setup`` on."""
         self._rounds: SiteRounds | None = None
         self._callback: RoundsCallback | None = None
-        self._undo_watch: Callable[[], None] | None = None
-        self._trial: tempfile.TemporaryDirectory[str] | None = None
+        self._fit_cleanup = ExitStack()
         self._script_process = os.getpid()
         self._has_tuned = False
         self._restart: SiteRestart | None = None
@@ -221,8 +220,7 @@ class AtSite(BaseStrategy):
         url = self.url
         options = replace(self.site_options, secret=os.environ.get(SECRET))
         if trainer.fast_dev_run:
-            self._trial = tempfile.TemporaryDirectory()
-            url = self._trial.name
+            url = self._fit_cleanup.enter_context(tempfile.TemporaryDirectory())
             options = SiteOptions(options.name, shares=options.shares)
             rank_zero_info(f"fast_dev_run uses a temporary folder instead of {self.url}")
         url, options = begin_fit(url, options, self._script_process)
@@ -230,11 +228,10 @@ class AtSite(BaseStrategy):
         rounds.enter(url, options, self.store_options)
         self.site_number = rounds.loaders.number
         self.run_shapes = self._run(partial(self._of_stored_model, "shapes"))
-        rounds.loaders.shares_epochs = rounds.rules.has_launcher
-        self._undo_watch = rounds.loaders.watch(trainer)
-        if rounds.rules.has_launcher:
-            loop.enter(rounds, lambda: self._resume.loop or {})
+        rounds.loaders.shares_epochs = rounds.options.has_launcher
+        self._fit_cleanup.callback(rounds.loaders.watch(trainer))
         if options.folder is not None:
+            loop.enter(rounds, lambda: self._resume.loop or {})
             self._restart = SiteRestart(options.folder / "restart", trainer, rounds)
 
     @override
@@ -261,12 +258,12 @@ class AtSite(BaseStrategy):
     def setup(self, trainer: Any) -> None:
         """Let the rounds come before all callbacks, so that these see their result."""
         super().setup(trainer)
-        if self._callback is not None:
-            trainer.callbacks.insert(0, self._callback)
-            if self._callback.rounds.rules.has_launcher:
-                self._callback.loop.note_schedulers()
+        if self._callback is None:
+            return
+        trainer.callbacks.insert(0, self._callback)
         if self._restart is None:
             return
+        self._callback.loop.note_schedulers()
         self._restart.attach(position=1)
         if not self._restart.fits_optimizers():
             _private.resume_from(trainer, {})
@@ -311,14 +308,13 @@ class AtSite(BaseStrategy):
             return
         saved, self._resume.loaded = self._resume.loaded, None
         assert self._callback is not None
-        if self._rounds.rules.has_launcher:
+        if self._rounds.options.has_launcher:
             self._callback.loop.start()
         else:
             self._callback.loop.start_with_own_epochs()
         self._rounds.join(saved, self._resume.reseed, self.ledger)
-        if self._rounds.rules.has_launcher:
-            self._callback.loop.joined()
         if self._restart is not None:
+            self._callback.loop.joined()
             self._restart.best.restore(self._trainer, self._rounds.loaders.run)
 
     @property
@@ -494,12 +490,7 @@ class AtSite(BaseStrategy):
             self._end_fit(rounds)
             rounds.close(self.interrupted)
             self._trainer.callbacks[:] = [c for c in self._trainer.callbacks if c is not callback]
-        undo, self._undo_watch = self._undo_watch, None
-        if undo is not None:
-            undo()
-        if self._trial is not None:
-            self._trial.cleanup()
-            self._trial = None
+        self._fit_cleanup.close()
         super().teardown()
 
 

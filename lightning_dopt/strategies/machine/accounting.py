@@ -23,10 +23,7 @@ class StoreAccount:
         self._payload = 0
         self._overhead = 0
         """Bytes of snapshots, offers and records."""
-
-    def start_clock(self) -> None:
-        """Measure waits from now on, when the site has joined."""
-        self._waited_before = self._ledger.entry(LABEL).stall_s
+        self._waited_before = ledger.entry(LABEL).stall_s
 
     @property
     def waited(self) -> float:

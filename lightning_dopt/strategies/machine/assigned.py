@@ -11,10 +11,9 @@ from typing import TypeVar
 
 from torch import Tensor
 
-from lightning_dopt.engine.equal import digests
 from lightning_dopt.flat.slots import STATISTICS
 from lightning_dopt.strategies.machine.leader import Leader
-from lightning_dopt.strategies.machine.tensors import local, shape_of
+from lightning_dopt.strategies.machine.tensors import digests_by_name, local, shape_of
 
 T = TypeVar("T")
 
@@ -101,8 +100,7 @@ class AssignedBuffers:
     def _remember(self, written: Collection[str]) -> None:
         names = [name for name in self._in_rounds if name in written]
         if names:
-            present = self._tensors.present()
-            self._hashes.update(zip(names, digests(local(present[name]) for name in names), strict=True))
+            self._hashes |= digests_by_name(self._tensors.present(), names)
 
     # ------------------------------------------------------------------ for the rounds, on rank 0
 

@@ -70,15 +70,11 @@ class SiteTensors:
         module: The module, already on its devices.
         named: Names its tensors.
         callbacks: The loop's callbacks, which may keep copies of the module.
-        first_trained: The parameters that the run has begun with; ``None`` means those that are trainable now.
+        first_trained: The parameters that the run has begun with.
     """
 
     def __init__(
-        self,
-        module: nn.Module,
-        named: TensorNames,
-        callbacks: Sequence[object] = (),
-        first_trained: Collection[str] | None = None,
+        self, module: nn.Module, named: TensorNames, callbacks: Sequence[object], first_trained: Collection[str]
     ) -> None:
         self.module = module
         self.named = named
@@ -88,9 +84,7 @@ class SiteTensors:
         self._reshard()
         saved = set(named.state(module))
         buffers = {n: b for n, b in named.buffers(module).items() if n in saved and has_mean(b)}
-        trained = {name: p for name, p in self.named_parameters().items() if p.requires_grad}
-        if first_trained is not None:
-            trained = {name: p for name, p in self.named_parameters().items() if name in first_trained}
+        trained = {name: p for name, p in self.named_parameters().items() if name in first_trained}
         self.first_trained = list(trained)
         self.parameters = {name: shape_of(p) for name, p in trained.items()}
         self.buffers = {name: shape_of(b) for name, b in buffers.items()}
@@ -263,7 +257,7 @@ class SiteTensors:
         self._own = {name: local(present[name]).to("cpu", copy=True) for name in names}
         self.write(names, values)
         self._shown = self._digests()
-        self._shown_buffers = self._digests_of_buffers()
+        self._shown_buffers = digests_by_name(present, self.buffers)
         self._values = values
 
     def hide(self, agree: bool = True) -> bool:
@@ -282,7 +276,7 @@ class SiteTensors:
             self._aside = own
         else:
             self._values = {}
-            now = self._digests_of_buffers()
+            now = digests_by_name(present, self.buffers)
             for name, values in own.items():
                 if now.get(name) == self._shown_buffers.get(name):  # what the user's code has put into a buffer stays
                     local(present[name]).copy_(values)
@@ -325,10 +319,6 @@ class SiteTensors:
 
     def _stepped(self) -> list[str]:
         return [name for name in self.parameters if name not in self.unstepped]
-
-    def _digests_of_buffers(self) -> dict[str, int]:
-        present = self.present()
-        return dict(zip(self.buffers, digests(local(present[name]) for name in self.buffers), strict=True))
 
     @contextmanager
     def own_weights(self) -> Iterator[None]:

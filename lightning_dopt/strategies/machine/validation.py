@@ -12,6 +12,9 @@ from lightning_dopt._utils.patch import patch
 class Validations:
     """Follows the validations of a fit, on every rank. The run's model moves only in rounds, so two may see the same.
 
+    Rounds do not follow the validations. A machine behind a slow link could never catch up with such short ones, and a plan with
+    fixed rounds would train another model.
+
     Args:
         closing: Is closed at the end of the fit.
     """

@@ -87,15 +87,15 @@ def _is_loopback(host: str) -> bool:
 class _Connector(aiohttp.TCPConnector):
     """Checks the certificate before a request is sent. Older releases of aiohttp skip their own check behind a proxy."""
 
-    def __init__(self, fingerprint: bytes, congestion: str, resolver: Resolver) -> None:
+    def __init__(self, fingerprint: bytes, resolver: Resolver) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE  # the hash takes the place of an authority
         super().__init__(ssl=context, limit=0, keepalive_timeout=POOL_SECONDS, use_dns_cache=False, resolver=resolver)
         self._expected = fingerprint
-        self._wanted = congestion
         self.congestion = ""
+        """The congestion control with which this machine sends."""
         self.checked: dict[asyncio.Transport, socket.socket] = {}
 
     @override
@@ -113,7 +113,7 @@ class _Connector(aiohttp.TCPConnector):
                 raise _WrongCertificateError
             self.checked = {other: raw for other, raw in self.checked.items() if raw.fileno() >= 0}
             self.checked[transport] = transport.get_extra_info("socket")
-            self.congestion = wire.set_congestion(self.checked[transport], self._wanted)
+            self.congestion = wire.set_congestion(self.checked[transport])
         return connection
 
 
@@ -124,30 +124,22 @@ class Dialer:
         invitation: Names the host.
         proxy: See :func:`proxy_for`.
         client: The client's random word.
-        congestion: The congestion control to ask for.
         resolver: Looks up the name of the host or the proxy.
     """
 
-    def __init__(
-        self, invitation: Invitation, proxy: URL | None, client: str, congestion: str, resolver: Resolver
-    ) -> None:
+    def __init__(self, invitation: Invitation, proxy: URL | None, client: str, resolver: Resolver) -> None:
         self._invitation = invitation
         self._proxy = proxy
         self._base = f"https://{invitation.address}"
-        self._connector = _Connector(invitation.fingerprint, congestion, resolver)
+        self.connector = _Connector(invitation.fingerprint, resolver)
         self._session = aiohttp.ClientSession(
-            connector=self._connector,
+            connector=self.connector,
             headers={"Authorization": wire.authorization(invitation.secret), wire.CLIENT: client},
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
             timeout=aiohttp.ClientTimeout(),  # none: the link watches the progress
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
         )
-
-    @property
-    def congestion(self) -> str:
-        """The congestion control with which this machine sends."""
-        return self._connector.congestion
 
     def request(self, method: str, path: str, **options: Any) -> Any:
         """Return the context of a request; the options are those of aiohttp."""
@@ -159,12 +151,12 @@ class Dialer:
 
     def abort(self) -> None:
         """Drop all connections at once. An orderly end would wait for a host that may be gone."""
-        for transport, raw in self._connector.checked.items():
+        for transport, raw in self.connector.checked.items():
             with contextlib.suppress(OSError):
                 raw.shutdown(socket.SHUT_RDWR)
             if not transport.is_closing():  # Python 3.11 cannot abort one that was closed twice
                 transport.abort()
-        self._connector.checked.clear()
+        self.connector.checked.clear()
 
     async def close(self) -> None:
         """Drop all connections, and take no more requests."""

@@ -48,10 +48,9 @@ class ClientLink:
         invitation: Names the host.
         proxy: The proxy to use.
         name: The name of this machine; empty if it only looks.
-        congestion: The congestion control to ask for.
     """
 
-    def __init__(self, invitation: Invitation, proxy: URL | None, name: str, congestion: str) -> None:
+    def __init__(self, invitation: Invitation, proxy: URL | None, name: str) -> None:
         self.loop = asyncio.get_running_loop()
         self.mirror = Mirror()
         self.congestion = self.host_congestion = ""
@@ -69,7 +68,7 @@ class ClientLink:
         self._is_rewound = False
         self._name = name
         self._owes_goodbye = bool(name)
-        self._dial = partial(Dialer, invitation, proxy, secrets.token_hex(8), congestion, Resolver())
+        self._dial = partial(Dialer, invitation, proxy, secrets.token_hex(8), Resolver())
         self.dialer = self._dial()
         self._ticked = time.monotonic()
         self._awake = 0.0
@@ -305,7 +304,7 @@ class ClientLink:
             if greeting.type is not WSMsgType.TEXT:
                 raise ConnectionResetError
             timer.cancel()
-            self.congestion = dialer.congestion
+            self.congestion = dialer.connector.congestion
             await self._follow(socket, json.loads(greeting.data))
         except FAILURES as error:
             self._fail(dialer.explain(error))

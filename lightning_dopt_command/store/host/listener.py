@@ -92,13 +92,11 @@ class Listener:
         port: The listening socket.
         context: The settings of TLS.
         secret: The secret of the invitation.
-        congestion: The congestion control to ask for.
     """
 
-    def __init__(self, port: socket.socket, context: ssl.SSLContext, secret: bytes, congestion: str) -> None:
+    def __init__(self, port: socket.socket, context: ssl.SSLContext, secret: bytes) -> None:
         self._port = port
         self._context = context
-        self._congestion = congestion
         self.credential = wire.authorization(secret).encode()
         self.connections: dict[asyncio.BaseProtocol, Connection] = {}
         """Oldest first."""
@@ -118,9 +116,7 @@ class Listener:
                 continue
             self._make_room()
             protocol = protocols()
-            self.connections[protocol] = Connection(
-                accepted, address[0], wire.set_congestion(accepted, self._congestion)
-            )
+            self.connections[protocol] = Connection(accepted, address[0], wire.set_congestion(accepted))
             task = asyncio.create_task(self._shake_hands(protocol, accepted))
             self._handshakes.add(task)
             task.add_done_callback(self._handshakes.discard)

@@ -52,7 +52,6 @@ class Host:
         folder: Holds the identity, and the objects in ``objects``, which is also a folder store.
         port: The TCP port; 0 takes a free one.
         bind: The address to listen on; empty for all.
-        congestion: The congestion control to ask for. If the system refuses it, its default stays.
         name: The name under which this machine trains. That client is told how many bytes the host has sent to the others.
         routes: Further requests that the host answers, in its own thread.
     """
@@ -63,7 +62,6 @@ class Host:
         port: int = 0,
         bind: str = "",
         *,
-        congestion: str = wire.BBR,
         name: str = "",
         routes: Routes | None = None,
     ) -> None:
@@ -72,7 +70,6 @@ class Host:
         self.port = port
         self._name = name
         self._bind = bind
-        self._congestion = congestion
         self._identity: HostIdentity | None = None
         self._handlers: Handlers | None = None
         self._started = contextlib.ExitStack()
@@ -142,7 +139,7 @@ class Host:
 
     async def _serve(self, port: socket.socket, identity: HostIdentity, ready: Future[None]) -> None:
         objects = Objects(self.folder)
-        listener = Listener(port, identity.context, identity.secret, self._congestion)
+        listener = Listener(port, identity.context, identity.secret)
         self._handlers = handlers = Handlers(listener, objects, self._name, self._routes)
         server = web.Server(
             handlers.answer,

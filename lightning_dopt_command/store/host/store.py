@@ -27,7 +27,6 @@ class HostStore(Store):
     Args:
         invitation: Names the host.
         name: The name under which the host lists this machine; empty if it only looks.
-        congestion: The congestion control to ask for. If the system refuses it, its default stays.
 
     Raises:
         ValueError: the name or ``HTTPS_PROXY`` is not valid.
@@ -35,11 +34,11 @@ class HostStore(Store):
 
     pushes = True
 
-    def __init__(self, invitation: Invitation, name: str = "", *, congestion: str = wire.BBR) -> None:
+    def __init__(self, invitation: Invitation, name: str = "") -> None:
         if name and not wire.NAME.fullmatch(name):
             raise RefusalError(f"the machine's name {name!r} must have 1 to 80 letters, digits, '.', '_' and '-'")
         self.url = invitation.url
-        self._settings = invitation, proxy_for(invitation), name, congestion
+        self._settings = invitation, proxy_for(invitation), name
         self._link: ClientLink | None = None
         self._transfers: ObjectTransfers
         self._seen: weakref.WeakKeyDictionary[asyncio.Task[Any], int] = weakref.WeakKeyDictionary()

@@ -81,7 +81,7 @@ def authorization(secret: bytes) -> str:
     return f"Bearer {secret.hex()}"
 
 
-def set_congestion(connection: Any, name: str) -> str:
+def set_congestion(connection: Any, name: str = BBR) -> str:
     """Ask for a congestion control on a socket, and return the one that it then has; empty if the system does not tell."""
     try:
         option = socket.IPPROTO_TCP, socket.TCP_CONGESTION

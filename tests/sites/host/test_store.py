@@ -10,6 +10,7 @@ import stat
 import subprocess
 import sys
 import traceback
+from functools import partial
 
 import pytest
 
@@ -61,12 +62,13 @@ def test_a_round_needs_no_request_but_its_writes_and_the_pieces(invitation, requ
 
 @pytest.mark.parametrize("congestion", ["bbr", "reno"])
 @pytest.mark.parametrize("length", [0, wire.SMALL + 1, wire.WHOLE, wire.WHOLE + 1, 3_000_001])
-def test_a_client_reads_its_own_writes(tmp_path, length, congestion):
-    host = Host(tmp_path, 0, LOOPBACK, congestion=congestion)
+def test_a_client_reads_its_own_writes(tmp_path, length, congestion, monkeypatch):
+    monkeypatch.setattr(wire, "set_congestion", partial(wire.set_congestion, name=congestion))
+    host = Host(tmp_path, 0, LOOPBACK)
     host.start()
 
     async def use():
-        async with client(host.invitation(LOOPBACK), congestion=congestion) as store:
+        async with client(host.invitation(LOOPBACK)) as store:
             for key in ("offers/a", "parts/a"):
                 first, second = os.urandom(length), os.urandom(length)
                 assert await store.create(key, first)
