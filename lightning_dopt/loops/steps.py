@@ -125,7 +125,7 @@ class Steps(StepHooks):
             self._note_update(optimizer)
         self.replica.freezing.look()
         if not self.driver.idle:
-            self.replica.average_strays()
+            self.replica.average_strays(with_dropped=True)
         return result
 
     def _note_update(self, optimizer: Optimizer) -> None:

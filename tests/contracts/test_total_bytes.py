@@ -19,7 +19,7 @@ from torch import nn
 
 import lightning_dopt as dopt
 from lightning_dopt.comm import outside
-from lightning_dopt.strategies.base import consensus
+from lightning_dopt.strategies.base import mean_model
 from lightning_dopt_command import slow
 from tests.contracts.subjects import with_attention, with_experts
 from tests.support import tools
@@ -116,9 +116,9 @@ def test_the_cost_of_the_mean_is_told_once_and_the_total_reaches_the_logger(tmp_
         logger = logging.getLogger("lightning.pytorch.utilities.rank_zero")
         logger.setLevel(logging.INFO)
         logger.addFilter(lambda record: said.append(record.getMessage()))
-        consensus.NOTICEABLE = math.inf  # a quick mean is not worth a line
+        mean_model.NOTICEABLE = math.inf  # a quick mean is not worth a line
         trainer(diloco(), max_steps=3, val_check_interval=3).fit(Regressor(wide, adam), regression(64), regression(8))
-        consensus.NOTICEABLE = 0.0
+        mean_model.NOTICEABLE = 0.0
         made = trainer(
             diloco(),
             max_steps=7,

@@ -1,5 +1,8 @@
 """Layers freeze and thaw in a plain loop as they do in the Trainer."""
 
+import itertools
+from unittest import mock
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -7,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import lightning_dopt as dopt
-from lightning_dopt import plans
+from lightning_dopt import Engine, plans
 from tests.loops.jobs import Model
 from tests.support.trainer_tools import adam, flat, on_ranks, regression, trainer
 
@@ -135,7 +138,72 @@ def a_thawed_layer_is_saved_although_it_was_left_out(folder):
     assert torch.equal(weights(STEPS), weights(STEPS))
 
 
+def ranks_may_freeze_different_layers(_):
+    """Both freeze the first layer for long enough to drop it. Then each trains it in steps of its own."""
+    for name, first in itertools.product(("slow_link", "compressed_ddp"), (0, 3)):
+        model = Freezes()
+        optimizer = model.configure_optimizers()
+        with dopt.attach(model, optimizer, PLANS[name]()) as run:
+            for step, batch in enumerate(2 * batches()):
+                model.first.requires_grad_(step < first or (step >= STEPS and step % 3 == dist.get_rank()))
+                backward(model, batch)
+                optimizer.step()
+                optimizer.zero_grad()
+                if step == STEPS - 1:
+                    assert len(run.engine.parameters) == 2
+            assert len(run.engine.parameters) == 4
+            if name == "compressed_ddp":
+                assert torch.equal(mean_of_ranks(model), flat(model))
+
+
+def a_layer_that_is_frozen_in_turn_costs_few_restarts(_):
+    for train in (fitted, looped):
+        for overlap in (1, 2):
+            with mock.patch.object(Engine, "restart", autospec=True, side_effect=Engine.restart) as restart:
+                train(Freezes(lambda step: step % 2 == 0), plans.slow_link(4, fragments=1, overlap=overlap))
+            assert restart.call_count <= 4, (train, overlap)
+
+
+def a_resume_is_exact_with_a_decaying_rate_and_weights_that_each_step_normalizes(folder):
+    def weights(plan, path):
+        model = Freezes()
+        optimizer = model.configure_optimizers()
+        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
+        with dopt.attach(model, optimizer, plan) as run:
+            run.resume(path, scheduler=scheduler)
+            for step in run.steps(STEPS, scheduler):
+                if step == 14 and not path.exists():
+                    run.save(path, scheduler=scheduler)
+                    dist.barrier()
+                if step:
+                    model.first.weight.data = nn.functional.normalize(model.first.weight.data)
+                backward(model, batches()[step])
+                optimizer.step()
+                optimizer.zero_grad()
+        return flat(model)
+
+    for name, plan in {"qsr": plans.qsr(0.02, 2), "diloco": plans.diloco(4)}.items():
+        assert torch.equal(weights(plan, folder / name), weights(plan, folder / name)), name
+
+
+def an_early_stop_within_the_mean_model_leaves_that(_):
+    model = Freezes()
+    optimizer = model.configure_optimizers()
+    run = dopt.attach(model, optimizer, plans.diloco(8))
+    for batch in batches()[:3]:
+        backward(model, batch)
+        optimizer.step()
+    with run.mean_model():
+        evaluated = flat(model)
+        run.finish()
+    assert torch.equal(flat(model), evaluated)
+
+
 CASES = [
+    ranks_may_freeze_different_layers,
+    a_layer_that_is_frozen_in_turn_costs_few_restarts,
+    a_resume_is_exact_with_a_decaying_rate_and_weights_that_each_step_normalizes,
+    an_early_stop_within_the_mean_model_leaves_that,
     frozen_layers_stay_still,
     thawed_layers_are_trained_together,
     freezing_for_a_moment_changes_nothing,

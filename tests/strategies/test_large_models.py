@@ -22,7 +22,7 @@ from lightning_dopt.engine.forecast import forecast
 from lightning_dopt.engine.mean_choice import MeanChoice
 from lightning_dopt.processes import stop_signal
 from lightning_dopt.processes.stop_step import StepAgreement
-from lightning_dopt.strategies.base import consensus
+from lightning_dopt.strategies.base import mean_model
 from tests.support.trainer_tools import Regressor, flat, on_ranks, regression, trainer
 
 pytestmark = pytest.mark.slow
@@ -67,7 +67,7 @@ def test_behind_a_slow_link_only_the_end_sends_the_model_and_in_three_bits(tmp_p
         logger = logging.getLogger("lightning.pytorch.utilities.rank_zero")
         logger.setLevel(logging.INFO)
         logger.addFilter(lambda record: said.append(record.getMessage()))
-        consensus.NOTICEABLE = 0.0
+        mean_model.NOTICEABLE = 0.0
         slow = fit_large(tmp_path, SLOW) | {"said": "\n".join(said)}
         for name in ("8.ckpt", "end.ckpt"):
             assert torch.equal(fit_large(tmp_path / "again", SLOW, tmp_path / name)["final"], slow["final"]), name

@@ -98,12 +98,10 @@ class Agreement:
             # Flags leave with a message and are read at its apply, so that they have as long to travel.
             return lambda: None
         requests = engine.agreement_requests
-        trainable_changed = self.changes.trainable_changed
         # New layers need mean gradients in this very step. All ranks add them alike, so none has to be asked.
-        cannot_wait = trainable_changed and engine.world.leave_out is None
-        if requests is None or cannot_wait:
+        if requests is None or (engine.world.leave_out is None and self.changes.has_new_layers):
             return self._noting_missed_step(self._start(Place.BATCH))
-        return self._start_on_request(trainable_changed or self.driver.unstepped.wants_decision(), requests)
+        return self._start_on_request(self.changes.trained_changed, requests)
 
     def _noting_missed_step(self, wait: Pending) -> Pending:
         """If the last batch took no step here, tell the ranks that may have taken one, and would wait in it for ever."""

@@ -29,10 +29,6 @@ class Changes:
     def reset(self) -> None:
         """Compare with the present module from now on."""
         self._trainable = self._freezing.trainable()
-        self.accept_values()
-
-    def accept_values(self) -> None:
-        """Compare with the present values from now on."""
         self._hashes = self._present_hashes()
         self._trained_places = [k for k, weight in enumerate(self.module.parameters()) if weight.requires_grad]
 
@@ -52,9 +48,18 @@ class Changes:
         return self._freezing.trainable() != self._trainable or self._driver.unstepped.has_new_optimizer
 
     @property
+    def has_new_layers(self) -> bool:
+        """Whether weights are trainable that the plan has never had. All ranks must add those in the same step."""
+        trainable = self._freezing.trainable()
+        has_new = trainable != self._trainable and not self._freezing.has_had(
+            set(trainable).difference(self._trainable)
+        )
+        return has_new or self._driver.unstepped.has_new_optimizer
+
+    @property
     def has_frozen(self) -> bool:
         """Whether a weight of the plan has been frozen."""
-        return self._freezing.has_frozen()
+        return bool(self._freezing.find_frozen())
 
     @property
     def trained_changed(self) -> bool:
@@ -63,6 +68,7 @@ class Changes:
 
     def follow(self) -> bool:
         """Continue the plan with the parameters that are trained now, and return whether these are others. Collective."""
+        self._freezing.agree()
         self._trainable = self._freezing.trainable()
         with self._freezing.as_planned():
             return self._driver.follow_trained(self._reconnect)

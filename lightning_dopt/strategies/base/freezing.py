@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_dopt._utils.names import plain_name
+from lightning_dopt.comm import plain
 from lightning_dopt.comm.host import upload
 from lightning_dopt.comm.world import Comm, World
 from lightning_dopt.flat.slots import real
@@ -38,10 +39,13 @@ class Freezing:
         self._decided: dict[Tensor, bool] = {}
         """The weights that are in the plan, or out of it, whatever their ``requires_grad`` says."""
         self._planned: list[Tensor] = []
+        self._at_first = {p for p in _parameters(self._module) if p.requires_grad}
         self._outside: list[Tensor] = []
         """The frozen weights that may be thawed and stepped before the plan has them."""
         self._thawed: set[Tensor] = set()
         self._strays: set[Tensor] = set()
+        self._seen_frozen: set[Tensor] = set()
+        """The weights of the plan that have been frozen since the ranks last agreed on them."""
 
     def connect(self, index: OptimizerIndex, has_begun: bool) -> None:
         """Note the weights of a new engine, within :meth:`as_planned`."""
@@ -54,6 +58,7 @@ class Freezing:
         known = {p for optimizer in index.optimizers for p in parameters_of(optimizer)}.union(self._decided)
         self._outside = [p for p in self._module.parameters() if p in known and not p.requires_grad]
         self._thawed = set()
+        self._seen_frozen = set()
 
     def begin_again(self) -> None:
         """Before the first step, forget the weights of the plan: none of them has been trained."""
@@ -73,13 +78,21 @@ class Freezing:
                 self._thawed.add(weight)
                 self._strays.add(weight)
                 if self._decided.get(weight) is False:
-                    self._alternates = True
-                    self.keep([*self._decided, *self._planned])
+                    self._begin_to_alternate()
 
-    def take_strays(self) -> list[Tensor]:
-        """Return the weights that may have gradients which the plan does not average: just thawed ones, and just dropped ones."""
+    def take_strays(self, with_dropped: bool) -> list[Tensor]:
+        """Return the weights that may have gradients which the plan does not average: just thawed ones, and just dropped ones.
+
+        Args:
+            with_dropped: Whether to return all that were ever dropped, since another rank may have thawed them.
+        """
         strays, self._strays = self._strays, set()
+        if with_dropped:
+            strays.update(self._dropped())
         return [p for p in self._outside if p in strays] if strays else []
+
+    def _dropped(self) -> list[Tensor]:
+        return [p for p in self._outside if p in self._decided or p in self._at_first]
 
     def trainable(self) -> list[int]:
         """Return the identities of the weights that count as trainable."""
@@ -93,13 +106,35 @@ class Freezing:
         """Return whether a weight counts as trainable, for those where ``requires_grad`` may say otherwise."""
         return dict.fromkeys(self._thawed | self._loop.weights_in_use(), True) | self._decided
 
-    def has_frozen(self) -> bool:
-        """Return whether the plan has a weight that no longer counts as trainable."""
-        frozen = [p for p in self._planned if not p.requires_grad]
-        if not frozen:
-            return False
-        exceptions = self._exceptions()
-        return not all(exceptions.get(p, False) for p in frozen)
+    def find_frozen(self) -> set[Tensor]:
+        """Return the weights of the plan that no longer count as trainable."""
+        frozen = {p for p in self._planned if not p.requires_grad}
+        if frozen:
+            exceptions = self._exceptions()
+            frozen = {p for p in frozen if not exceptions.get(p, False)}
+            self._seen_frozen |= frozen
+        return frozen
+
+    def has_had(self, identities: set[int]) -> bool:
+        """Return whether the plan has or has had all these weights."""
+        return identities <= set(map(id, [*self._planned, *self._dropped()]))
+
+    def agree(self) -> None:
+        """Keep the weights that are frozen only on some ranks or in some steps. Collective."""
+        if not self._may_alternate:
+            return
+        frozen = self.find_frozen()
+        seen, self._seen_frozen = self._seen_frozen, set()
+        own = [[k for k, p in enumerate(self._planned) if p in weights] for weights in (frozen, seen)]
+        frozen_by_rank, seen_by_rank, alternating = zip(*plain.all_gather((*own, self._alternates)), strict=True)
+        toggled = set().union(*seen_by_rank) - set.intersection(*map(set, frozen_by_rank))
+        self.keep([self._planned[k] for k in toggled])
+        if any(alternating):
+            self._begin_to_alternate()
+
+    def _begin_to_alternate(self) -> None:
+        self._alternates = True
+        self.keep([*self._decided, *self._planned])
 
     def ever_trained(self) -> set[Tensor]:
         """Return the weights that the plan has or has had, and those that were trained outside of it."""

@@ -102,6 +102,7 @@ class Replica:
         if not self._is_resumed:
             # A new run has no state to lose, so it simply starts from the changed module.
             self._ranks.share_start()
+            self.freezing.agree()
             with self.freezing.as_planned():
                 self.driver.watch_again()
                 self.freezing.begin_again()
@@ -113,10 +114,16 @@ class Replica:
 
     def follow_layers(self) -> None:
         """Follow layers that were frozen, thawed or added, if that cannot wait for the next agreement."""
-        # Ranks that step a new layer along their own gradients would stay apart. A single rank has no agreements.
-        is_alone = self._ranks.size == 1 and self.driver.writes.on_write == "agree"
-        cannot_wait = self.engine.communicates() if is_alone else self._shares_gradients
-        if self.has_begun and cannot_wait and self.changes.trainable_changed:
+        if not self.has_begun:
+            return
+        if self._ranks.size == 1:
+            # It has no agreements.
+            is_due = self.driver.writes.on_write == "agree" and self.engine.communicates()
+            cannot_wait = is_due and self.changes.trainable_changed
+        else:
+            # Ranks that step a new layer along their own gradients would stay apart.
+            cannot_wait = self._shares_gradients and self.changes.has_new_layers
+        if cannot_wait:
             self.changes.follow()
 
     @property
@@ -133,9 +140,9 @@ class Replica:
             with self.freezing.as_planned():
                 self.driver.follow_optimizers(self.reconnect)
 
-    def average_strays(self) -> None:
-        """Give the ranks that must stay equal the mean of those gradients that the plan does not have."""
-        strays = self.freezing.take_strays()
+    def average_strays(self, with_dropped: bool = False) -> None:
+        """Give the ranks that must stay equal the mean of gradients that the plan lacks; see :meth:`Freezing.take_strays`."""
+        strays = self.freezing.take_strays(with_dropped)
         if strays and (ranks := self.driver.safety_net.equal_ranks()) is not None:
             self.engine.run(average_gradients(strays, ranks, self.engine.all_runners[0].label))
 
@@ -219,8 +226,8 @@ class Replica:
         self._result_step = self._loop.step if state.get("is_result") else None
         self._is_resumed = True
 
-    def begin_again(self) -> None:
-        """Take the module's present values for those of a checkpoint, which was loaded after this object was created."""
-        self.changes.accept_values()
+    def continue_as_it_is(self) -> None:
+        """Continue from a checkpoint that was loaded after this object was created. It takes the place of :meth:`begin`."""
+        self.has_begun = True
         self.driver.writes.begin_again()
         self.driver.unstepped.remember()

@@ -11,7 +11,6 @@ from lightning_dopt.strategies.base.places import Place
 from lightning_dopt.strategies.replica.batch_norm import BatchNormGroup
 
 if TYPE_CHECKING:
-    from lightning_dopt.strategies.replica.fit import Fit
     from lightning_dopt.strategies.replica.strategy import ReplicaStrategy
 
 
@@ -20,7 +19,6 @@ class BeforeCallbacks(Callback):
 
     Args:
         strategy: Strategy of this fit.
-        fit: Its objects.
     """
 
     # Lightning skips hooks that are not callable, which saves 5 us each.
@@ -29,44 +27,43 @@ class BeforeCallbacks(Callback):
     on_before_backward: Any = None
     on_before_optimizer_step: Any = None
 
-    def __init__(self, strategy: ReplicaStrategy, fit: Fit) -> None:
+    def __init__(self, strategy: ReplicaStrategy) -> None:
         self.strategy = strategy
-        self._fit = fit
-        module = fit.driver.module
+        module = strategy.fit.driver.module
         self._may_skip = module.automatic_optimization and is_overridden("optimizer_step", module)
-        if fit.driver.idle:
+        if strategy.fit.driver.idle:
             self.on_after_backward = None  # type: ignore[assignment,method-assign]
 
     @override
     def on_after_backward(self, trainer: Any, pl_module: Any) -> None:
         """Synchronize gradients, so that hooks see their mean, as with DDP."""
-        self._fit.runner.after_backward()
+        self.strategy.fit.runner.after_backward()
 
     @property
     @override
     def on_train_batch_end(self) -> Any:
         """Count a skipped step, and log the communication of the batch; ``None`` after batches that need neither."""
-        driver = self._fit.driver
+        driver = self.strategy.fit.driver
         return self._end_batch if self._may_skip or driver.meter.due(driver.engine) else None
 
     def _end_batch(self, trainer: Any, pl_module: Any, *_: Any) -> None:
         if self._may_skip:
-            self._fit.runner.count_skipped_step()
-        replica = self._fit.replica
+            self.strategy.fit.runner.count_skipped_step()
+        replica = self.strategy.fit.replica
         replica.driver.meter.log_if_due(replica.engine, replica.mean.distance)
 
     @override
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         """Swap in the mean model."""
         self.strategy.before_validation()
-        trainer.callbacks.append(AfterCallbacks(self.strategy, self._fit))
+        trainer.callbacks.append(AfterCallbacks(self.strategy))
 
     @override
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """Check that all ranks are at the end of the epoch."""
-        if self._fit.syncs_while_training:
-            self._fit.replica.agree(Place.EPOCH)
-        self._fit.after_batches()
+        if self.strategy.fit.syncs_while_training:
+            self.strategy.fit.replica.agree(Place.EPOCH)
+        self.strategy.fit.after_batches()
 
 
 class AfterCallbacks(Callback):
@@ -76,20 +73,18 @@ class AfterCallbacks(Callback):
 
     Args:
         strategy: Strategy of this fit.
-        fit: Its objects.
     """
 
-    def __init__(self, strategy: ReplicaStrategy, fit: Fit) -> None:
+    def __init__(self, strategy: ReplicaStrategy) -> None:
         self.strategy = strategy
-        self._fit = fit
 
     @override
     def on_validation_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         """Average what callbacks have swapped in. Log the distance now, so that it is reduced with the module's values."""
         trainer.callbacks.remove(self)
         if self.strategy.fitting:
-            self._fit.replica.mean.renew()
-            self._fit.log_distance()
+            self.strategy.fit.replica.mean.renew()
+            self.strategy.fit.log_distance()
 
     @override
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:

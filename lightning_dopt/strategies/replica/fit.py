@@ -97,7 +97,7 @@ class Fit:
             self.logged = LoggedValues(trainer, strategy.sync_dist == "logged", self._reducing_metrics)
             self.logged.shares_epochs = self.syncs_while_training
             self.time_limits = TimeLimits() if has_own_steps(strategy.plan) else None
-        trainer.callbacks.insert(0, BeforeCallbacks(strategy, self))
+        trainer.callbacks.insert(0, BeforeCallbacks(strategy))
         self._batch_norm = within_replicas(strategy)
         if self._batch_norm is not None:
             trainer.callbacks.insert(0, self._batch_norm)
