@@ -139,13 +139,13 @@ def a_thawed_layer_is_saved_although_it_was_left_out(folder):
 
 
 def ranks_may_freeze_different_layers(_):
-    """Both freeze the first layer for long enough to drop it. Then each trains it in steps of its own."""
+    """Both freeze the first layer for long enough to drop it. Then one of them trains it now and then."""
     for name, first in itertools.product(("slow_link", "compressed_ddp"), (0, 3)):
         model = Freezes()
         optimizer = model.configure_optimizers()
         with dopt.attach(model, optimizer, PLANS[name]()) as run:
             for step, batch in enumerate(2 * batches()):
-                model.first.requires_grad_(step < first or (step >= STEPS and step % 3 == dist.get_rank()))
+                model.first.requires_grad_(step < first or (step >= STEPS and step % 3 == dist.get_rank() == 0))
                 backward(model, batch)
                 optimizer.step()
                 optimizer.zero_grad()

@@ -123,12 +123,14 @@ class Freezing:
         """Keep the weights that are frozen only on some ranks or in some steps. Collective."""
         if not self._may_alternate:
             return
-        frozen = self.find_frozen()
-        seen, self._seen_frozen = self._seen_frozen, set()
-        own = [[k for k, p in enumerate(self._planned) if p in weights] for weights in (frozen, seen)]
+        known = [*self._planned, *self._dropped()]
+        exceptions = self._exceptions()
+        frozen = {p for p in known if not exceptions.get(p, p.requires_grad)}
+        seen, self._seen_frozen = self._seen_frozen | frozen, set()
+        own = [[k for k, p in enumerate(known) if p in weights] for weights in (frozen, seen)]
         frozen_by_rank, seen_by_rank, alternating = zip(*plain.all_gather((*own, self._alternates)), strict=True)
         toggled = set().union(*seen_by_rank) - set.intersection(*map(set, frozen_by_rank))
-        self.keep([self._planned[k] for k in toggled])
+        self.keep([known[k] for k in toggled])
         if any(alternating):
             self._begin_to_alternate()
 
