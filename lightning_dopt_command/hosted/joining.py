@@ -62,7 +62,7 @@ async def join(place: places.RunPlace, folder: Folder, launcher: Launcher) -> in
         RefusedError: the host has another certificate, or does not accept the invitation.
     """
     if place.invitation is None:
-        seeds.write(folder.path, await _seed_in_folder(place) if os.path.isdir(place.url) else seeds.draw())
+        seeds.write(folder.path, await _seed_without_host(place, folder))
         folder.remember(place, hosts=False)
         return await launcher.train(place)
     async with launcher.connected(place) as uplink:
@@ -81,14 +81,16 @@ async def join(place: places.RunPlace, folder: Folder, launcher: Launcher) -> in
     return status
 
 
-async def _seed_in_folder(place: places.RunPlace) -> int:
-    """Return the seed of the run in a shared folder, or else a new one on which machines that start together agree."""
-    with suppress(OSError, ValueError):  # the command names the problem, and may set the secret itself
-        if run := await log.open_run(client.Client(place.open(), 0.0, print), os.environ.get(log.SECRET)):
-            return int(run.get("seed", seeds.UNSTORED))
-    # These do not depend on the mount path, and change when the folder is emptied.
-    state = os.stat(place.url)
-    return seeds.draw(f"{state.st_ino} {state.st_mtime_ns}")
+async def _seed_without_host(place: places.RunPlace, folder: Folder) -> int:
+    """Return the seed of the run at a bucket or in a shared folder. Machines that start together agree on it."""
+    source = place.url.rstrip("/")
+    if os.path.isdir(place.url):
+        source = os.path.basename(os.path.realpath(place.url))  # machines may mount it at different paths
+        with suppress(OSError, ValueError):  # the command names the problem, and may set the secret itself
+            run = await log.open_run(client.Client(place.open(), 0.0, print), os.environ.get(log.SECRET))
+            return seeds.draw(source) if run is None else int(run.get("seed") or seeds.UNSTORED)
+    has_been_here = folder.earlier is not None and folder.earlier.store == place.url
+    return seeds.read(folder.path) if has_been_here else seeds.draw(source)
 
 
 async def _train(place: places.RunPlace, folder: Folder, launcher: Launcher, is_reached: bool) -> int:

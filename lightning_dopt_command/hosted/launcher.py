@@ -105,11 +105,11 @@ class Launcher:
 
     async def train(self, place: places.RunPlace) -> int:
         """Run the command until it ends for good, and return its exit status."""
+        seed = seeds.read(self._folder.path)
         while not self.stopped.is_set():
             self._folder.begin_command()
             if self._ranks is not None:
                 self._ranks.begin_command()
-            seed = seeds.read(self._folder.path)
             status = await self._run(self._environment(place) | {seeds.VARIABLE: str(seed), "_DOPT_SEEDED": ""})
             if self._has_given_up:
                 status = 1
@@ -118,7 +118,7 @@ class Launcher:
                 await self._ranks.end_command(status, self.stopped)
             if self.stopped.is_set() or self.has_taken_name:
                 return status
-            if seed == seeds.read(self._folder.path) and not self._starts_again(status):
+            if not self._starts_again(status):
                 return status if self._folder.joined.exists() else status or 1
         return self.signal_status
 

@@ -1,8 +1,7 @@
 """The seed of a run, which a launcher gives its command until that trains, so that all machines split their data alike.
 
-A host draws it, and a launcher at a shared folder reads it there. At a bucket only the command may have the keys, so the launcher
-draws one. The run's manifest decides: a command that finds another seed there notes it in the machine's folder, and is started
-again.
+A host draws it. At a bucket only the command may have the keys, so the seed follows from the address. At a shared folder a
+launcher reads it from the run's manifest, or else derives it from the folder's name.
 """
 
 from __future__ import annotations

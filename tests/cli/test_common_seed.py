@@ -125,17 +125,25 @@ trainer("slow_link", 1, max_steps=int(sys.argv[1])).fit(Regressor(), regression(
 """
 
 
-def trained(machines, address, folder, steps):
+def trained(machines, address, folder, steps, warns=False):
     """Return what each start of the command has drawn."""
     command = ["--", sys.executable, "-c", TRAINS, steps]
     started = machines.start("join", address, "--dir", folder, *command, variables={"PYTHONPATH": str(ROOT)})
     assert started.status(300) == 0, started.said
     assert "Traceback" not in started.said
+    assert ("began with another seed" in started.said) == warns
     return re.findall("drawn .*\n", started.said)
 
 
+def remove_stored_seed():
+    stored = Path("run", log.RUN)
+    manifest = json.loads(Checksum().unwrap(log.RUN, stored.read_bytes()))
+    del manifest["manifest"]["seed"]
+    stored.write_bytes(Checksum().wrap(log.RUN, json.dumps(manifest).encode()))
+
+
 @pytest.mark.slow
-def test_a_shared_folder_has_its_seed_under_any_path_until_it_is_emptied(machines):
+def test_a_shared_folder_has_its_seed_under_any_path(machines):
     def first_draw(address, folder):
         started = machines.start("join", address, "--dir", folder, *DRAWS)
         line = drawn(started)
@@ -147,23 +155,26 @@ def test_a_shared_folder_has_its_seed_under_any_path_until_it_is_emptied(machine
     before = first_draw("mount", "b")
     assert trained(machines, "run", "a", 4) == [before] == [first_draw("mount", "c")]
 
-    stored = Path("run", log.RUN)
-    manifest = json.loads(Checksum().unwrap(log.RUN, stored.read_bytes()))
-    del manifest["manifest"]["seed"]
-    stored.write_bytes(Checksum().wrap(log.RUN, json.dumps(manifest).encode()))
+    remove_stored_seed()
     assert first_draw("run", "d") == OF_EARLIER_RELEASES
 
     for entry in Path("run").iterdir():
         shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
-    assert first_draw("run", "a") not in (before, OF_EARLIER_RELEASES)
+    assert first_draw("run", "d") == before != OF_EARLIER_RELEASES
 
 
 @pytest.mark.slow
-def test_at_a_bucket_each_run_has_its_own_seed_and_a_further_machine_starts_again_with_it(machines):
+def test_at_a_bucket_the_address_gives_the_seed_and_no_command_starts_twice(machines):
+    def first_draw(address, folder):
+        started = machines.start("join", address, "--dir", folder, *DRAWS)
+        line = drawn(started)
+        ended(started)
+        return line
+
     bucket = Path("run").absolute().as_uri()  # the launcher reads no address with a scheme
     (of_run,) = trained(machines, bucket, "a", 4)
-    own, second = trained(machines, bucket, "b", 8)
-    assert own != second == of_run
-    shutil.rmtree("run")
-    started = machines.start("join", bucket, "--dir", "a", *DRAWS)
-    assert drawn(started) != of_run
+    assert first_draw(bucket, "a") == first_draw(f"{bucket}/", "b") == of_run != first_draw(f"{bucket}2", "c")
+
+    remove_stored_seed()
+    assert trained(machines, bucket, "d", 8, warns=True) == [of_run]
+    assert first_draw(bucket, "d") == OF_EARLIER_RELEASES

@@ -6,10 +6,11 @@ Checked with Lightning 2.4 to 2.6. Lightning ends an epoch where the loader ends
 from __future__ import annotations
 
 import math
-from contextlib import AbstractContextManager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
-from lightning_dopt._utils.patch import patched
+from lightning_dopt._utils.patch import patched, wrap
 from lightning_dopt.checkpoints import _private_loops as loops
 from lightning_dopt.checkpoints.resumable_loader import SeededLoader
 from lightning_dopt.lightning import CombinedLoader, pytorch, sized_len  # type: ignore[attr-defined]
@@ -61,6 +62,18 @@ def call_hook(trainer: Any, owner: Any, name: str) -> None:
         return
     with patched(trainer, callbacks=[owner]):
         pytorch.trainer.call._call_callback_hooks(trainer, name)
+
+
+def wrap_module_hook(stack: ExitStack, module: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Until the stack is closed, Lightning's call of this hook goes through ``wrapper(original, ...)``, which may catch errors."""
+
+    def call(original: Callable[..., Any], trainer: Any, hook_name: str, *args: Any, **kwargs: Any) -> Any:
+        if hook_name != name or trainer.lightning_module is not module:
+            return original(trainer, hook_name, *args, **kwargs)
+        with patched(module, _current_fx_name=module._current_fx_name):  # Lightning restores it only after a success
+            return wrapper(original, trainer, hook_name, *args, **kwargs)
+
+    wrap(stack, pytorch.trainer.call, "_call_lightning_module_hook", call)
 
 
 def start_at_epoch(trainer: Any, epoch: int) -> None:

@@ -2,31 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
-import math
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from lightning_dopt._utils.patch import wrap
+from lightning_dopt._utils.patch import wrap_once
 from lightning_dopt.errors import Refusal
 from lightning_dopt.files.text import first_line
 from lightning_dopt.lightning import EarlyStopping, ProgressBar, rank_zero_warn
-from lightning_dopt.sites.joining import polled
-from lightning_dopt.sites.patience import LONGEST_WAIT
 from lightning_dopt.strategies.base.schedules import out_of_order
 from lightning_dopt.strategies.base.step_schedulers import schedulers_of
 from lightning_dopt.strategies.hosted import _private_epochs as private
-from lightning_dopt.strategies.machine.features.self_check import SelfCheck, find
+from lightning_dopt.strategies.machine.features.self_check import SelfCheck
 from lightning_dopt.strategies.machine.features.whole_model import WholeModel
-from lightning_dopt.strategies.machine.rates import scheduled_share
 from lightning_dopt.strategies.machine.rounds import SiteRounds
-from lightning_dopt_command.store.log import read_record
 
 START, END = "on_train_epoch_start", "on_train_epoch_end"
-_ROUNDING = 1.01
-"""Offers have three digits of a learning rate."""
 
 
 def pass_epochs(trainer: Any, until: int, rounds: SiteRounds) -> None:
@@ -54,9 +46,9 @@ def pass_epochs(trainer: Any, until: int, rounds: SiteRounds) -> None:
 def lacking_batches(trainer: Any, name: str, rounds: SiteRounds) -> ExitStack:
     """Within the block, a failure of this hook does not end the machine. It may average over batches that were missed."""
 
-    def call(hook: Callable[..., None], owner: Any, *args: Any) -> None:
+    def call(owner: Any, hook: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         try:
-            hook(owner, *args)
+            hook(*args, **kwargs)
         except Exception as error:
             if isinstance(error, Refusal):
                 raise
@@ -65,55 +57,20 @@ def lacking_batches(trainer: Any, name: str, rounds: SiteRounds) -> ExitStack:
             patches.callback(
                 rank_zero_warn, f"{cause} ({type(error).__name__}: {first_line(error)}); its rest is left out"
             )
-            if (model := rounds.feature(WholeModel)) and (check := rounds.feature(SelfCheck)):
+            if model := rounds.feature(WholeModel):
                 model.unfreeze_as_run()
-                check.after_next_step = partial(_compare, trainer, model, cause, scheduled_share(trainer.optimizers))
+            if (check := rounds.feature(SelfCheck)) and not has_step_schedule:
+                check.failed_hook = f"{type(owner).__name__}.{name}"
 
+    has_step_schedule = any(config.interval == "step" for config in trainer.lr_scheduler_configs)
     patches = ExitStack()
-    # The classes are patched, since a hook may pickle or copy the module.
-    for kind in dict.fromkeys(map(type, _owners(trainer))):
-        wrap(patches, kind, name, call)
+    *callbacks, module = _owners(trainer)
+    for callback in callbacks:
+        if callable(getattr(callback, name)):
+            patches.callback(wrap_once(callback, name, partial(call, callback)))
+    # The module itself stays as it is, since a hook may pickle or copy it.
+    private.wrap_module_hook(patches, module, name, partial(call, module))
     return patches
-
-
-async def _compare(trainer: Any, model: WholeModel, cause: str, rate: float) -> None:
-    """Find what a hook has left undone, by a round of the present epoch. ``rate`` is this machine's from before its step."""
-    rounds = model.rounds
-    site = rounds.site
-    held = model.held()
-    anchored = rounds.tensors.parameters.keys()
-    lacks_weights = not held.issuperset(anchored - rounds.tensors.first_trained)
-    may_unfreeze = not held.issubset(anchored)
-
-    record = site.head
-    if record.calendar is None:
-        return
-    start, end = (record.calendar.forecast.step_at(trainer.current_epoch + epochs) for epochs in (0, 1))
-    # The offers at the end of an epoch were made before its hooks, so only the next round shows their effect.
-    if record.reached <= start:
-        following = polled(site.client, partial(read_record, site.client, site.history.round.step), "a round", math.inf)
-        with suppress(asyncio.TimeoutError):
-            found = await asyncio.wait_for(following, LONGEST_WAIT + site.pace.timing().round)
-            record = found or record
-            lacks_weights |= bool(record.added) and not may_unfreeze
-
-    advice = f"since {cause}; let that hook handle an epoch without batches"
-    if lacks_weights:
-        find(rounds, "hook", f"no optimizer of this machine has the weights that the run has unfrozen, {advice}")
-    # Lightning steps its schedulers within the last batch of an epoch.
-    is_of_epoch = start < record.reached < end + (not trainer.lr_scheduler_configs)
-    if is_of_epoch and _moves_only_by_epoch(trainer) and rate == scheduled_share(trainer.optimizers):
-        rates = [offer.rate for offer in record.counted if offer.step == record.step] or [rate]
-        # Frozen weights count with a rate of 0, and the run may be about to add some.
-        if rate > _ROUNDING * max(rates) or (rate < min(rates) / _ROUNDING and not may_unfreeze):
-            find(rounds, "hook", f"this machine has another learning rate than the run, {advice}")
-
-
-def _moves_only_by_epoch(trainer: Any) -> bool:
-    """Return whether no scheduler moves within an epoch, or takes the run's state from :mod:`.decisions`."""
-    is_automatic = trainer.lightning_module.automatic_optimization
-    configs = trainer.lr_scheduler_configs
-    return all(is_automatic and config.interval == "epoch" and not config.reduce_on_plateau for config in configs)
 
 
 def _owners(trainer: Any) -> list[Any]:

@@ -75,8 +75,8 @@ they are, texts as keyed hashes, and no paths. Attributes outside ``hparams`` ar
 The machine that began the run is refused only for its ``hparams``, those of its data module, its optimizers' constants and its
 split. Its new script becomes the run's, so start it first. A launcher's restart of a fit that has joined only warns.
 
-A script without a seed gets that of its run. At a bucket only the command can read it. So ``dopt join`` starts the command once
-more there, before its first step, unless it has created the run.
+A script without a seed gets that of its run. At a bucket, that follows from the address. A machine that finds another seed in the
+run warns, and takes it at its next launch.
 
 Frozen weights, buffers and moving averages
 -------------------------------------------

@@ -13,6 +13,7 @@ from torch.utils.data import Subset
 
 from lightning_dopt.checkpoints._private_loops import training_loaders
 from lightning_dopt.checkpoints.resumable_loader import unwrapped
+from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.processes import launcher
 from lightning_dopt.strategies.machine.datasets import evidence_of, keyed_hash, spread
 from lightning_dopt.strategies.machine.samplers import twin_of
@@ -22,12 +23,15 @@ _STORED = 1024
 """About so many rows stand for a larger part."""
 
 
-def require_seed_of_run(seed: int) -> None:
-    """End the command if it has drawn from another seed, so that its launcher starts it again. Its first fit decides."""
-    folder = launcher.folder()
-    if folder and seed != int(os.environ.get(seeds.VARIABLE, seed)) and not launcher.taken():
+def compare_seed(seed: int) -> None:
+    """Warn a script without a seed if its run has another one, and keep that for the next launch. 0 stands for none."""
+    folder, given = launcher.folder(), os.environ.get(seeds.VARIABLE)
+    if folder and seed and given == str(torch.initial_seed()) != str(seed):
         seeds.write(folder, seed)
-        raise SystemExit("starting the command once more, with the seed of the run")
+        rank_zero_warn(
+            "this run began with another seed, so a random split differs from that of the other machines; if the script "
+            "has one, stop `dopt join` and start it again, which takes the run's seed"
+        )
 
 
 def end_common_seed() -> bool:

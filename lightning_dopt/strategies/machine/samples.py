@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from copy import copy
-from itertools import cycle, islice
 from typing import Any
 from weakref import WeakSet
 
@@ -21,31 +19,16 @@ FIRST = 16
 """The number of first samples by which machines compare their batches."""
 TRAINED, VALIDATED = 16_384, 256
 """How many of the lowest hashes stand for the training samples, and for the validation samples."""
-PLACES = 65_536
-"""The most hashes that are kept."""
-_BUCKET = 8
-"""Places that a hash can take. With only one, two samples of a small set would often displace each other."""
+_PLACES = 65_536
 
 
 class SampleHashes:
-    """The first hashes of some loaders, and the lowest ones in many places. Workers write to the same memory."""
+    """The first hashes of some loaders, and the lowest one for each of many places. Workers write to the same memory."""
 
     def __init__(self, key: str, is_on: bool) -> None:
         self._key = key
-        self.memory = torch.zeros(1 + FIRST + PLACES, dtype=torch.int64, device="cpu")
-        self.held_out = torch.full((PLACES,), -1, device="cpu")
-        """The hashes of the samples that no batch may have, in rising order. Free places come first."""
+        self.memory = torch.zeros(1 + FIRST + _PLACES, dtype=torch.int64, device="cpu")
         self.switch(is_on)
-
-    def hold_out(self, hashes: list[int]) -> None:
-        """Replace :attr:`held_out`, also in running workers."""
-        self.held_out.numpy()[:] = [-1] * (PLACES - len(hashes)) + hashes
-
-    def is_held_out(self, sample: Any) -> bool:
-        """Return whether a sample is among :attr:`held_out`."""
-        hashes = self.held_out.numpy()
-        value = hash_of_sample(self._key, sample)
-        return bool(hashes[hashes.searchsorted(value) % PLACES] == value)
 
     def switch(self, is_on: bool) -> None:
         """Begin or stop to hash."""
@@ -56,23 +39,22 @@ class SampleHashes:
         memory = self.memory.numpy()
         if not memory[0]:
             return
-        first, places = memory[1:-PLACES], memory[-PLACES:].reshape(-1, _BUCKET)
+        first, places = memory[1:-_PLACES], memory[-_PLACES:]
         is_first_worker = not getattr(get_worker_info(), "id", 0)
         for value in filter(None, (hash_of_sample(self._key, sample) for sample in samples)):
             if is_first_worker and not first[-1]:
                 first[first.argmin()] = value
-            bucket = places[value % len(places)]
-            lowest = sorted({value, *bucket.tolist()} - {0})[:_BUCKET]
-            bucket[: len(lowest)] = lowest
+            if not 0 < places[value % _PLACES] < value:
+                places[value % _PLACES] = value
 
     @property
     def first(self) -> list[int]:
         """Up to :data:`FIRST` hashes."""
-        return list(filter(None, self.memory[1:-PLACES].tolist()))
+        return list(filter(None, self.memory[1:-_PLACES].tolist()))
 
     def take(self, count: int) -> Tensor:
         """Return the lowest hashes since the last call; none if all samples look alike."""
-        places = self.memory[-PLACES:]
+        places = self.memory[-_PLACES:]
         found = places[places > 0].sort().values[:count].clone()
         places.zero_()
         return found if len(found) > 1 else found[:0]
@@ -84,21 +66,11 @@ class _Collate:
     def __init__(self, collate: Callable[[Any], Any], hashes: SampleHashes) -> None:
         self._collate = collate
         self._hashes = hashes
-        self._spare: list[Any] = []
 
     def __call__(self, samples: Any) -> Any:
         if isinstance(samples, list):  # a data set may fetch a batch as a whole
-            if self._hashes.held_out[-1] > 0:
-                samples = self._without_held_out(samples)
             self._hashes.add(samples)
         return self._collate(samples)
-
-    def _without_held_out(self, samples: list[Any]) -> list[Any]:
-        """Repeat other samples in their place, of the last batch if need be, since a module may rely on the batch size."""
-        kept = [sample for sample in samples if not self._hashes.is_held_out(sample)]
-        self._spare = kept or self._spare
-        # A collate function may take entries out of its samples.
-        return list(map(copy, islice(cycle(self._spare), len(samples)))) or samples
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -131,7 +103,6 @@ class SampleWatch:
                     hashes.switch(True)  # Lightning reads a batch of a stream before training begins
                 if loader.num_workers:
                     hashes.memory.share_memory_()  # type: ignore[no-untyped-call]
-                    hashes.held_out.share_memory_()  # type: ignore[no-untyped-call]
                 _unwatch(loader)
                 loader.collate_fn = _Collate(loader.collate_fn, hashes)
                 self._loaders.add(loader)

@@ -1,4 +1,4 @@
-"""A hook that fails without batches leaves the module as it is, and keeps a newcomer out only if that then differs from the run."""
+"""A hook that fails without batches leaves the module as it is, and keeps a newcomer out only if it has missed a decay."""
 
 import copy
 import pickle
@@ -8,12 +8,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 from lightning.pytorch import Callback
+from lightning.pytorch.callbacks import LambdaCallback
 from torch.optim import lr_scheduler
 
 from lightning_dopt_command.store.log import at
 from tests.support.hosted_scripts import findings, hosted
 from tests.support.trainer_tools import Regressor, regression
-from tests.support.virtual_sites import files, records
 
 pytestmark = pytest.mark.slow
 
@@ -50,6 +50,37 @@ def test_a_callback_may_copy_the_module_in_a_missed_epoch(tmp_path):
     assert [outcome.result for outcome in hosted(script, tmp_path, late=36)] == [6, 6]
 
 
+class Static(Callback):
+    @staticmethod
+    def on_train_epoch_end(trainer, module):
+        module.calls.append("static")
+
+
+class Parent(Callback):
+    def on_train_epoch_end(self, trainer, pl_module):
+        pl_module.calls.append(type(self).__name__)
+
+
+class Child(Parent):
+    def on_train_epoch_end(self, trainer, pl_module):
+        super().on_train_epoch_end(trainer=trainer, pl_module=pl_module)
+
+
+def test_hooks_of_any_form_run_in_each_missed_epoch_also_after_one_that_fails(tmp_path):
+    def script(machine):
+        module = WithMean(1)
+        module.calls = []
+        failing = LambdaCallback(on_train_epoch_end=lambda _, module: torch.stack(module.losses))
+        hook = failing.on_train_epoch_end
+        machine.trainer(callbacks=[failing, Static(), Parent(), Child()], max_epochs=4).fit(module, regression(64))
+        assert failing.on_train_epoch_end is hook
+        return module.calls
+
+    host, late = hosted(script, tmp_path, late=36)
+    assert host.result == late.result == ["static", "Parent", "Child"] * 4
+    assert "LambdaCallback.on_train_epoch_end fails without the batches" in late.said
+
+
 class ByHand(Regressor):
     """Changes its optimizer after a mean over the epoch, which has 18 steps."""
 
@@ -57,7 +88,7 @@ class ByHand(Regressor):
         super().__init__()
         self.habit, self.losses = habit, []
         self.automatic_optimization = habit != "manual"
-        self.net[0].requires_grad_(habit not in ("group", "thaw"))
+        self.net[0].requires_grad_(habit != "thaw")
 
     def training_step(self, batch, batch_idx):
         loss = self.loss(batch)
@@ -74,19 +105,15 @@ class ByHand(Regressor):
         self.scheduler.step()
         if self.current_epoch == 0:
             self.net[0].requires_grad_(True)
-            if self.habit == "group":
-                self.trainer.optimizers[0].add_param_group({"params": self.net[0].parameters()})
 
     def configure_optimizers(self):
-        optimizer = torch.optim.SGD((self.net[2] if self.habit == "group" else self).parameters(), 0.05)
+        optimizer = torch.optim.SGD(self.parameters(), 0.05)
         self.scheduler = SCHEDULERS.get(self.habit, lambda _: SimpleNamespace(step=int))(optimizer)
         return ([optimizer], [self.scheduler]) if self.habit == "manual" else optimizer
 
 
 SCHEDULERS = {
-    "decay": lambda optimizer: lr_scheduler.ExponentialLR(optimizer, 0.95),
     "manual": lambda optimizer: lr_scheduler.ExponentialLR(optimizer, 0.95),
-    "warm-up": lambda optimizer: lr_scheduler.LinearLR(optimizer),
     "later decay": lambda optimizer: lr_scheduler.MultiStepLR(optimizer, [100]),
 }
 
@@ -101,23 +128,7 @@ def with_newcomer(folder, habit, late):
     return hosted(script, folder, late=late, check=False)
 
 
-JOINS = pytest.mark.parametrize("late", [18, 26], ids=["as an epoch ends", "within an epoch"])
-
-
-@JOINS
-@pytest.mark.parametrize(("habit", "cause"), [("group", "no optimizer"), ("decay", "rate"), ("warm-up", "rate")])
-def test_a_newcomer_that_differs_from_the_run_is_turned_away_before_it_contributes(tmp_path, habit, cause, late):
-    host, newcomer = with_newcomer(tmp_path, habit, late)
-    assert (host.status, newcomer.status) == (0, 1)
-    refusal = newcomer.said.rpartition("RefusalError")[2]
-    assert f"joins at step {late}:" in newcomer.said
-    assert cause in refusal
-    assert "ByHand.on_train_epoch_end fails" in refusal
-    counted = {offer["name"] for record in records(files(tmp_path / "objects")) for offer in record["counted"]}
-    assert counted == {"machine0"}
-
-
-@JOINS
+@pytest.mark.parametrize("late", [18, 26], ids=["as an epoch ends", "within an epoch"])
 @pytest.mark.parametrize("habit", ["thaw", "manual", "later decay"])
 def test_a_newcomer_that_can_follow_the_run_is_let_in(tmp_path, habit, late):
     host, newcomer = with_newcomer(tmp_path, habit, late)
@@ -134,4 +145,4 @@ def test_a_newcomer_that_has_missed_several_decays_is_turned_away(tmp_path):
 
     host, newcomer = hosted(script, tmp_path, late=68, check=False)
     assert (host.status, newcomer.status) == (0, 1)
-    assert "another learning rate than the run, since WithMean.on_train_epoch_end fails" in newcomer.said
+    assert "times the run's learning rate, since WithMean.on_train_epoch_end fails" in newcomer.said

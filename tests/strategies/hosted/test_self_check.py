@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import time
 from functools import partial
 
 import pytest
@@ -17,9 +16,7 @@ from lightning_dopt.outer import BoundedNesterov
 from lightning_dopt.sites.features.outcome.observations import Report
 from lightning_dopt.sites.features.untrained import Untrained
 from lightning_dopt.sites.model import read_model
-from lightning_dopt.strategies.machine import samplers, samples
-from lightning_dopt.strategies.machine.datasets import hash_of_sample
-from lightning_dopt.strategies.machine.features.self_check import SelfCheck
+from lightning_dopt.strategies.machine import samplers
 from lightning_dopt_command.hosted import findings as host_findings
 from lightning_dopt_command.overview.commands import command
 from tests.support.drawn_scripts import Script, linear, rows
@@ -118,52 +115,6 @@ def test_training_on_another_machines_validation_samples_is_found(tmp_path):
     script = partial(fit, train=partial(part, 0, 144), val=partial(part, 144, 192))
     status = checked(tmp_path, script)
     assert (status["findings"], status["leaked"]) == (["validation"], pytest.approx(0.75, abs=0.12))
-
-
-@slow
-@pytest.mark.parametrize("workers", [0, 1], ids=["in the process", "in a worker"])
-def test_a_machine_stops_training_on_the_samples_that_another_holds_out(tmp_path, workers):
-    """The host holds out 400 rows, of which reports name only 256 at first. The guest has them among its training rows."""
-    everything = rows(3, 1300)
-
-    class Noting(Model):
-        def on_train_epoch_start(self):
-            self.seen.append([])
-
-        def training_step(self, batch):
-            if self.training:
-                self.seen[-1] += batch[2].tolist()
-            return super().training_step(batch)
-
-        def on_validation_end(self):
-            # Reports travel in the background, so the epochs after the second wait for them.
-            check = self.trainer.strategy._rounds.feature(SelfCheck)
-            while self.current_epoch == 1 and not check.exchange.held_out:
-                time.sleep(0.02)
-
-    def script(machine):
-        train, val = [(slice(400, 800), slice(400)), (slice(1200), slice(1200, 1300))][machine.number]
-        train, val = (data.TensorDataset(*everything[part]) for part in (train, val))
-        options = {"num_workers": workers, "persistent_workers": bool(workers)}
-        module = Noting()
-        module.seen = []
-        trainer = machine.trainer(max_epochs=4, num_sanity_val_steps=0)
-        trainer.fit(module, data.DataLoader(train, 50, True, **options), data.DataLoader(val, 100))
-        return module.seen
-
-    host, guest = (outcome.result for outcome in hosted(script, tmp_path))
-    assert set(guest[0]) == set(range(1200))
-    assert set(guest[3]) == set(range(400, 1200))
-    assert len(guest[3]) == len(guest[0])
-    assert set(host[3]) == set(range(400, 800))
-
-
-def test_a_batch_of_held_out_samples_gives_way_to_the_one_before():
-    hashes = samples.SampleHashes("key", is_on=False)
-    hashes.hold_out(sorted(hash_of_sample("key", text) for text in "bc"))
-    collate = samples._Collate(lambda batch: [sample.pop("text") for sample in batch], hashes)
-    batches = [collate([{"text": text} for text in texts]) for texts in ("abd", "bc")]
-    assert batches == [["a", "d", "a"], ["a", "d"]]
 
 
 @slow

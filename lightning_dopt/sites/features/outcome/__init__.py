@@ -31,16 +31,13 @@ What leaves a machine
 A machine stores short hashes of at most 256 validation samples, of 64 training samples, of its first batches and of its last
 ``state_dict``, and hashes of the positions that it has read in its last epochs. It also stores its first and its last training
 loss. The hashes of samples depend on a random key of the run. Whoever can read the run has that key, and can test a guess of a
-sample against them. After a leak, each machine stores the hashes of up to 65,536 validation samples, so that the others can leave
-these out of their batches. A machine with ``DifferentialPrivacy`` hashes no batches.
+sample against them. A machine with ``DifferentialPrivacy`` hashes no batches.
 
 Limits
 ------
 
 - Samples are recognized by their values before they are collated, so one with random augmentations does not match its copy
   among validation data. A loader without a batch sampler is not checked for such copies.
-- A leak is found after an epoch or a validation, and the steps before that stay in the model. Under ``--lockstep`` it is only
-  reported. A loader trains on held-out samples until it has given one that is not.
 - Coverage is judged where the machines divide a loader's order, and not under ``--lockstep``. It leaves out epochs in which a
   machine has joined, left or restarted, and fits with ``limit_train_batches``.
 - Losses are compared at the end, between machines that have trained from the first step without a restart. Data that are

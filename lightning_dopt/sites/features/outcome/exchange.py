@@ -37,8 +37,6 @@ class CheckExchange:
         """The thread that trains replaces it as a whole."""
         self.found: dict[str, str] = {}
         """The warnings of other code on this machine, by their kind."""
-        self.held_out: set[int] = set()
-        """The hashes of the samples that other machines hold out, once a leak has been found. It is replaced as a whole."""
         self._entry = entry
         self._judge = Judge(entry.number)
         # With a client of its own, a failing request neither warns nor counts as silence of the store.
@@ -108,8 +106,6 @@ class CheckExchange:
             if report is not None:
                 self._others[number] = report
         self._known = set(names)
-        knowing = [report for report in self._others.values() if "validation" in report.findings]
-        self.held_out = {value for report in knowing for value in report.validation}
 
     def _update(self) -> None:
         own = replace(self.own, report=replace(self.own.report, findings=self.found.copy()))
@@ -121,9 +117,6 @@ class CheckExchange:
 
     async def _write(self, names: list[str]) -> None:
         report = replace(self.own.report, findings=dict(self.verdict.findings))
-        if "validation" in report.findings:
-            # What this machine trains on itself is not held out, as in data with few possible values.
-            report = replace(report, validation=self.own.validated - self.own.trained)
         if report == self._written:
             return
         folder = f"{self._entry.number}/"

@@ -42,7 +42,7 @@ class Report:
     training_name: str = ""
     """The name under which it divides the epochs of these samples, if it does."""
     validation: frozenset[int] = frozenset()
-    """The lowest hashes of its validation samples; after a leak, those of all that it holds out."""
+    """The lowest hashes of its validation samples."""
     record: str = ""
     """The hash of the record with which it has ended."""
     state: Mapping[str, str] = field(default_factory=dict)
@@ -92,8 +92,6 @@ class Observations:
     epochs: Mapping[int, EpochRead] = field(default_factory=dict)
     trained: frozenset[int] = frozenset()
     """Many more hashes than in :attr:`Report.training`, among which the others' validation samples are sought."""
-    validated: frozenset[int] = frozenset()
-    """The hashes of all its validation samples. The others get them only after a leak."""
     learning_rate: float | None = None
     """The last learning rate, as a share of the highest."""
     validates: bool = False

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import os
 from collections import deque
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
@@ -27,7 +27,8 @@ from lightning_dopt.strategies.machine.batches import BatchSums
 from lightning_dopt.strategies.machine.datasets import keyed_hash
 from lightning_dopt.strategies.machine.features.base import Feature
 from lightning_dopt.strategies.machine.loaders import TrainingData
-from lightning_dopt.strategies.machine.samples import PLACES, TRAINED, VALIDATED
+from lightning_dopt.strategies.machine.rates import scheduled_share
+from lightning_dopt.strategies.machine.samples import TRAINED, VALIDATED
 from lightning_dopt.strategies.machine.tensors import is_plain, whole
 
 if TYPE_CHECKING:
@@ -40,6 +41,10 @@ OBSERVED_PASSES = 2.0
 KEPT_EPOCHS = 256
 LOSSES = 8
 """The number of batches over which the first and the last loss are averaged."""
+
+
+_HIGHER_RATE = 1.5
+"""A learning rate above this multiple of the run's has missed a decay."""
 
 
 def _lowest(parts: Iterable[Tensor], count: int) -> Tensor:
@@ -55,7 +60,7 @@ def find(rounds: SiteRounds, kind: str, line: str) -> None:
     elif check.exchange is not None:
         check.exchange.found.setdefault(kind, line)
         # A gather covers one machine with or without a newcomer, so turning that away would mend nothing.
-        if kind in ("schedule", "hook"):
+        if kind == "schedule":
             check.fault = line
 
 
@@ -66,8 +71,8 @@ class SelfCheck(Feature):
     """On rank 0 only."""
     fault = ""
     """Why the run would train something else than its script means, once this machine takes part."""
-    after_next_step: Callable[[], Coroutine[Any, Any, None]] | None = None
-    """A comparison with the run that is due once, on rank 0."""
+    failed_hook = ""
+    """A hook whose rest was left out since the last sync. It may have lowered the learning rate."""
     is_newcomer = False
     """Whether this machine comes after another one, and has never sent a change. The same on all ranks."""
 
@@ -83,7 +88,6 @@ class SelfCheck(Feature):
         self._first_losses: list[float] = []
         self._last_losses: deque[float] = deque(maxlen=LOSSES)
         self._has_seen_start = False
-        self._held_out: set[int] = set()
         if rounds.leader.leads:
             self.exchange = CheckExchange(rounds.entry)
 
@@ -112,17 +116,25 @@ class SelfCheck(Feature):
         self._observe(report=replace(self.exchange.own.report, **values))
 
     @override
-    def after_step(self) -> None:
-        compare, self.after_next_step = self.after_next_step, None
-        if compare is not None and self._leader.leads:
-            self._leader.run_alone(compare())
-
-    @override
     def before_sync(self) -> None:
         """Turn away a newcomer with a fault, before its steps reach the run."""
+        hook, self.failed_hook = self.failed_hook, ""
+        if hook and self.exchange is not None:
+            self._compare_rates(hook)
         if self.is_newcomer:
             self.is_newcomer = False
             self.rounds.run(self._admit)
+
+    def _compare_rates(self, hook: str) -> None:
+        of_run = max((offer.rate for offer in self.rounds.site.head.counted), default=0.0)
+        own = scheduled_share(self.rounds.loop.optimizers)
+        if 0 < _HIGHER_RATE * of_run < own:
+            find(
+                self.rounds,
+                "schedule",
+                f"this machine has {own / of_run:.2g} times the run's learning rate, since {hook} fails for the epochs that it "
+                "has missed; let that hook handle an epoch without batches",
+            )
 
     async def _admit(self) -> None:
         if self.fault and not os.environ.get(launcher.ALLOW_CHANGES):
@@ -145,10 +157,10 @@ class SelfCheck(Feature):
         if not self._has_validated:
             self._has_validated = True
             self._samples.validation.switch(False)
-            validated = _lowest(self._leader.gather(self._samples.validation.take(PLACES)), PLACES).tolist()
+            validated = _lowest(self._leader.gather(self._samples.validation.take(VALIDATED)), VALIDATED)
             if self.exchange is not None:
-                self._report(validation=frozenset(validated[:VALIDATED]))
-                self._observe(validated=frozenset(validated), has_validated=True)  # last, since another thread judges
+                self._report(validation=frozenset(validated.tolist()))
+                self._observe(has_validated=True)  # last, since another thread judges
         self.collect_samples()
 
     def collect_samples(self) -> None:
@@ -158,20 +170,6 @@ class SelfCheck(Feature):
             trained = sorted(self.exchange.own.trained.union(new.tolist()))[:TRAINED]
             self._observe(trained=frozenset(trained), validates=self._samples.validates)
             self._report(training=frozenset(trained[:SHARED_SAMPLES]))
-
-    @override
-    def for_ranks(self) -> list[int] | None:
-        """Return the samples that other machines hold out, if that is news."""
-        assert self.exchange is not None
-        if self.exchange.held_out == self._held_out:
-            return None
-        self._held_out = self.exchange.held_out
-        return sorted(self._held_out)[:PLACES]
-
-    @override
-    def follow(self, data: list[int] | None) -> None:
-        if data is not None:
-            self._samples.training.hold_out(data)
 
     # ------------------------------------------------------------------ epochs
 

@@ -75,17 +75,16 @@ class WholeModel(Feature):
         if not self._has_begun:
             self._run(lambda: self.untrained.within_missed_epoch(epoch))
 
-    def held(self) -> set[str]:
-        """Return the names of the weights that an optimizer holds."""
-        held = {id(p) for each in self.rounds.loop.optimizers for group in each.param_groups for p in group["params"]}
-        return {name for name, parameter in self._tensors.named_parameters().items() if id(parameter) in held}
-
     def unfreeze_as_run(self) -> None:
-        """Unfreeze what the run has unfrozen or will, in place of a hook that has failed, as far as optimizers hold it."""
+        """Unfreeze what the run has unfrozen or will, in place of a hook that has failed.
+
+        A weight that no optimizer holds stays frozen, so that :class:`~lightning_dopt.sites.freezing.Freezing` names it.
+        """
         added = self._tensors.parameters.keys() - self._tensors.first_trained
-        parameters = self._tensors.named_parameters()
-        for name in self.held().intersection(added).difference(self._unfrozen_as_run or ()):
-            parameters[name].requires_grad_(True)
+        held = {id(p) for each in self.rounds.loop.optimizers for group in each.param_groups for p in group["params"]}
+        for name, parameter in self._tensors.named_parameters().items():
+            if name in added and name not in (self._unfrozen_as_run or ()) and id(parameter) in held:
+                parameter.requires_grad_(True)
         self._unfrozen_as_run = added
 
     @override
