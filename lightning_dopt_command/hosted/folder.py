@@ -77,8 +77,9 @@ class Folder:
             undo.callback(os.close, self.lock)
             self._take_lock()
             held.remove(self.path / layout.LAUNCHER)  # a killed launcher leaves it
-            earlier = places.MachineFile.read(self.path)
-            self.name = self.given_name or (earlier.name if earlier else _new_name())
+            self.earlier = places.MachineFile.read(self.path)
+            """The machine of the last launch in this folder."""
+            self.name = self.given_name or (self.earlier.name if self.earlier else _new_name())
             undo.pop_all()
         return self
 
