@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from torch.optim import Optimizer
 
 
-def scheduled_share(optimizers: Iterable[Optimizer]) -> float:
+def scheduled_share(optimizers: Iterable[Optimizer], without: Container[int] = ()) -> float:
     """Return the root mean square, over all weights, of the learning rate as a share of the configured one.
 
-    Frozen weights count as 0. So do those with a rate above the configured one, which no warm-up explains.
+    Frozen weights count as 0. So do those whose ``id`` is in ``without``, and those with a rate above the configured one, which no
+    warm-up explains.
     """
     squares = 0.0
     count = 0
@@ -23,5 +24,6 @@ def scheduled_share(optimizers: Iterable[Optimizer]) -> float:
                 continue
             share = float(group["lr"]) / float(configured)
             if share <= 1.01:  # schedulers multiply step by step, and end a little off
-                squares += share**2 * sum(parameter.numel() for parameter in group["params"] if parameter.requires_grad)
+                trained = (each for each in group["params"] if each.requires_grad and id(each) not in without)
+                squares += share**2 * sum(parameter.numel() for parameter in trained)
     return float(f"{math.sqrt(squares / max(count, 1)):.3g}")

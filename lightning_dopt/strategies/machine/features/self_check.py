@@ -127,7 +127,10 @@ class SelfCheck(Feature):
 
     def _compare_rates(self, hook: str) -> None:
         of_run = max((offer.rate for offer in self.rounds.site.head.counted), default=0.0)
-        own = scheduled_share(self.rounds.loop.optimizers)
+        tensors = self.rounds.tensors
+        # Weights that were unfrozen since those offers count as 0 in them.
+        later = {id(weight) for name, weight in tensors.named_parameters().items() if name not in tensors.parameters}
+        own = scheduled_share(self.rounds.loop.optimizers, without=later)
         if 0 < _HIGHER_RATE * of_run < own:
             find(
                 self.rounds,
