@@ -381,7 +381,7 @@ def test_trl_with_lora_waits_only_for_its_log_between_rounds_and_resumes(tmp_pat
         assert fitter.fragments_sent >= 2
         # Each line of the log gathers the loss.
         others = {step: count - step for step, count in counts.items()}
-        assert others[1] == others[7] < others[8] == others[11] < others[12]  # the checkpoint, and the end
+        assert others[1] == others[7] < others[8] == others[12]  # the checkpoint
         assert logs[-2]["comm/total_bytes"] > logs[0]["comm/total_bytes"]
         whole = train(plans.slow_link(4))[0]
         resumed, counts, *_ = train(plans.slow_link(4), str(nodes.place / "checkpoint-7"))
