@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from lightning_dopt.checkpoints.format import migrated
+from lightning_dopt.export.adapters import TRAINING
 from lightning_dopt.pretrained.config_file import read_config
 
 RECIPE = "lightning_dopt.recipe"
@@ -21,8 +22,11 @@ MARK = "other_division"
 FILE = "other_division.json"
 """The file with the mark in an export."""
 BY_COUNT = "began_by_count"
-"""Whether 0.9.0 or earlier has begun a run: in the state of a data module, in a card, and in an export. Their own lack it."""
-RULE_FILE = "held_out.json"
+"""Whether a model may have been trained on all but a number of rows, as in private runs and in those of 0.9.0 or earlier.
+
+It is an entry in the state of a data module, in a card, in the facts of a hosted run, and in an export. Older ones lack it.
+"""
+RULE_FILE = "lightning_dopt.json"
 """The file with that entry in an export."""
 FORMAT_OF_TIMM = "lightning_dopt.format"
 """The entry with the format in the configuration of an export for timm."""
@@ -65,6 +69,8 @@ def began_by_count(name: str) -> bool:
     folder = Path(name.removeprefix("local-dir:")).expanduser()
     if (folder / RULE_FILE).is_file():
         return bool(json.loads((folder / RULE_FILE).read_bytes())[BY_COUNT])
+    if (folder / TRAINING).is_file():
+        return True
     files = (folder / file for file in ("README.md", "model_card.md", "config.json"))
     return any(file.is_file() and b"lightning_dopt" in file.read_bytes() for file in files)
 

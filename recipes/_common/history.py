@@ -122,8 +122,8 @@ class DividedData(LightningDataModule):
     a row that another one scores. Only a run without other data makes exceptions: for a class or a split that would be empty,
     and for a prompt with several answers.
 
-    A run of 0.9.0 or earlier has held out a number of rows, and has trained on all others. Its model is scored on the rows
-    that both rules hold out.
+    A private run, and one of 0.9.0 or earlier, has held out a number of rows, and has trained on all others. Its model, and
+    any that is trained from it, is scored on the rows that both rules hold out.
     """
 
     allow_missing_shards = False
@@ -140,7 +140,7 @@ class DividedData(LightningDataModule):
         self._is_alone = True
         """Whether no other rank or machine may have other data."""
         self._began_by_count = False
-        """Whether the run has held out a number of rows before."""
+        """Whether this run, or that of the model it began with, has held out a number of rows."""
         self._rule: dict[str, Any] = {}
         """The run's values of :meth:`_own_rule`."""
         self._missing: list[str] = []
@@ -157,7 +157,7 @@ class DividedData(LightningDataModule):
         return (self._rule or self._own_rule())[option]
 
     def _score_by_count(self) -> None:
-        """Leave the rows out of validation that a run of 0.9.0 has trained on. Collective."""
+        """Leave the rows out of validation that a run by count has trained on. Collective."""
         raise NotImplementedError
 
     def _refuse_missing(self, missing: Mapping[str, Sequence[str]], uses: Iterable[str]) -> None:
@@ -193,20 +193,22 @@ class DividedData(LightningDataModule):
         """Agree with the other ranks on what is held out, and read the facts of a hosted run. Collective."""
         trainer: Any = self.trainer
         self.facts_of_run = None
-        paths, rules = zip(*gather(trainer, (os.path.abspath(self.path), self._own_rule())), strict=True)
+        here = os.path.abspath(self.path), self._own_rule(), self._history.export_is_by_count
+        paths, rules, by_count = zip(*gather(trainer, here), strict=True)
         has_others = trainer is not None and (trainer.num_nodes > 1 or has_unseen_replicas(trainer))
         self._is_alone = not has_others and len(set(paths)) == 1
         self._rule = max(rules, key=itemgetter(FRACTION))
-        self._began_by_count |= stage != "fit" and self._history.export_is_by_count
+        self._began_by_count |= any(by_count)
         if stage != "fit" or trainer is None or trainer.datamodule is not self:
             return
-        self._began_by_count = False
+        self._began_by_count = any(by_count)
         # A subclass may keep the entry out of its facts, and its new runs would then count as those of other rules.
         if division.RECIPE in self.shared_facts():
             self.facts_of_run = trainer.strategy.stored_facts()
         if self.facts_of_run is not None:
             self._history.join(division.of_hosted_run(self.facts_of_run))
-            self._began_by_count = FRACTION not in self.facts_of_run
+            of_recipe = self.facts_of_run.get(division.RECIPE, {})
+            self._began_by_count = FRACTION not in self.facts_of_run or BY_COUNT in of_recipe
             self._rule = {option: self.facts_of_run.get(option, own) for option, own in self._rule.items()}
         if self._rule != self._own_rule():
             shown = listed(f"{option} {value}" for option, value in self._rule.items())
@@ -227,7 +229,8 @@ class DividedData(LightningDataModule):
         if self.trainer is None or not has_other_machines(self.trainer):
             return {}
         if self.facts_of_run is None:
-            return {division.RECIPE: {"format": FORMAT, division.MARK: self._history.mark}, **self._rule}
+            began = {BY_COUNT: True} if self._began_by_count else {}
+            return {division.RECIPE: {"format": FORMAT, division.MARK: self._history.mark, **began}, **self._rule}
         own = self.facts_of_run.items()
         return {name: value for name, value in own if name.startswith("lightning_dopt.") or name in self._rule}
 

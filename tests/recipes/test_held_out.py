@@ -9,17 +9,19 @@ import pytest
 import torch
 
 from lightning_dopt import SiteStrategy
-from lightning_dopt.export import KEY, export_checkpoint
+from lightning_dopt.callbacks import DifferentialPrivacy
+from lightning_dopt.export import KEY, division, export_checkpoint
 from recipes._common.history import BY_COUNT, DividedData
 from recipes.last_checkpoint import LastCheckpoint
 from recipes.llm.classify import LabeledTexts, TextClassifier
-from recipes.llm.finetune import TextData
+from recipes.llm.finetune import CausalLM, TextData
 from recipes.vision import holdout
 from recipes.vision.finetune import Finetune
 from recipes.vision.pictures import PictureFolder
 from tests.support.classified_text import save_bert
 from tests.support.image_folders import tiny
 from tests.support.layouts import MODEL, image, write
+from tests.support.tiny_lm import finetune, save_model
 from tests.support.trainer_tools import on_ranks, trainer
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -182,6 +184,75 @@ def test_an_export_of_a_run_that_counted_is_tested_on_what_it_has_held_out(kind:
     unseen = tested("run/last.ckpt")
     fit(data, 2)
     assert tested("run/last.ckpt") == unseen == len(rows_of(data)[1]) < by_threshold
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_hosted", [False, True])
+@pytest.mark.parametrize("kind", ["texts", "images"])
+def test_a_fit_from_an_export_that_counted_scores_none_of_its_training_rows(kind: str, is_hosted: bool) -> None:
+    save_bert()
+    numbers = range(120, 200) if kind == "images" else range(280, 360)
+    data = data_of(kind, "set", numbers, val_fraction=0.2)
+    with (
+        mock.patch.object(TextData, "_by_threshold", TextData._by_count),
+        mock.patch.object(holdout, "by_threshold", lambda *given, keeps_classes: holdout.by_count(*given)),
+        mock.patch.object(DividedData, "rule_for_export", return_value={}),
+    ):
+        fit(data, 1)
+    before, _ = rows_of(data)
+    export_checkpoint("run/last.ckpt", "old")
+
+    def scored(name: str, machine: str) -> set:
+        data = data_of(kind, "set", numbers, val_fraction=0.2)
+        strategy = SiteStrategy(Path("hosted").absolute(), name=machine) if is_hosted else "auto"
+        made = trainer(strategy, 1, max_steps=len(machine), callbacks=[] if is_hosted else [LastCheckpoint(machine)])
+        made.fit(Finetune(f"local-dir:{name}") if kind == "images" else TextClassifier(name), data)
+        return rows_of(data)[1]
+
+    val = scored("old", "a")
+    assert val
+    assert val.isdisjoint(before)
+    export_checkpoint("hosted" if is_hosted else "a/last.ckpt", "new")
+    assert division.began_by_count("new")
+    if is_hosted:  # the run knows what a newcomer's copy no longer says
+        Path("old/README.md").unlink()
+    assert scored("old" if is_hosted else "new", "bb") == val
+
+
+@pytest.mark.slow
+def test_a_private_model_is_tested_only_on_what_its_run_has_held_out() -> None:
+    write("set/a.jsonl", [{"prompt": f"Say {k}.", "completion": f"{k}"} for k in range(100)])
+    llama = save_model(Path("llama"))
+    callbacks = [DifferentialPrivacy(at_once=1), LastCheckpoint("run")]
+    module = finetune(llama, "set", "slow_link", model={"lora": 1}, callbacks=callbacks, max_steps=1)
+    train, val = rows_of(module.trainer.datamodule)
+    export_checkpoint("run/last.ckpt", "model", merge=True)
+
+    def tested(name: str, checkpoint: str | None = None, **options) -> set:
+        data = TextData("set")
+        trainer("auto", 1).test(CausalLM(name, samples=0, **options), data, ckpt_path=checkpoint)
+        return set(data.test.examples.digests[data.test.indices].tolist())
+
+    assert not tested(llama).isdisjoint(train)
+    assert tested("model") == tested(llama, "run/last.ckpt", lora=1) == val
+
+
+@pytest.mark.slow
+def test_an_export_leaves_a_file_of_the_user_with_held_out_rows_alone() -> None:
+    save_bert()
+    fit(data_of("texts", "set", range(20)), 1)
+    write("model/held_out.json", "[]")
+    for overwrite in (False, True):
+        export_checkpoint("run/last.ckpt", "model", overwrite=overwrite)
+    assert Path("model/held_out.json").read_text() == "[]"
+    assert not TextClassifier("model").history.export_is_by_count
+
+
+def test_an_adapter_without_a_rule_has_counted_whatever_its_readme_says() -> None:
+    write("model/README.md", "# My model")
+    assert not division.began_by_count("model")
+    write("model/adapter_training.json", "{}")
+    assert division.began_by_count("model")
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import uuid
 from pathlib import Path
 from unittest import mock
 
@@ -15,6 +16,7 @@ from lightning_dopt.cli import BadInputError, main
 from lightning_dopt.cli.training import train
 from lightning_dopt.comm import plain
 from lightning_dopt.privacy.budget import Budget
+from lightning_dopt.processes import stop_step
 from tests.support.tiny_lm import finetune, save_chats, save_model
 from tests.support.trainer_tools import on_ranks
 
@@ -61,7 +63,10 @@ def test_sites_tell_each_other_nothing_that_depends_on_an_example(llama: str, tm
         def fit(numbers, **data):
             path = save_chats(tmp_path / f"{rank}.jsonl", numbers)
             callbacks = [DifferentialPrivacy(at_once=1)]
-            with mock.patch.object(plain, "all_gather", wraps=plain.all_gather) as sent:
+            with (
+                mock.patch.object(plain, "all_gather", wraps=plain.all_gather) as sent,
+                mock.patch.object(stop_step, "uuid", **{"uuid4.return_value": (drawn := uuid.uuid4())}),
+            ):
                 made = finetune(
                     llama, path, "slow_link", 2, {"lora": 1}, {"batch_size": 4, **data}, callbacks=callbacks, max_steps=1,
                     val_check_interval=1,
@@ -69,7 +74,7 @@ def test_sites_tell_each_other_nothing_that_depends_on_an_example(llama: str, tm
             # The last line of a fit gathers how long each rank has waited. The guide names time as a side channel.
             *calls, closing = sent.call_args_list
             ((nbytes, _),) = closing.args
-            return made, repr([*calls, nbytes])
+            return made, repr([*calls, nbytes]).replace(drawn.hex, "a random name in the store")
 
         with pytest.raises(ValueError, match=r"the same number of examples.*--data\.same_data"):
             fit(range(12))

@@ -145,6 +145,7 @@ class TextData(TextReader):
         callbacks: list[Any] = self.trainer.callbacks  # type: ignore[attr-defined]
         privacy = next((callback for callback in callbacks if isinstance(callback, DifferentialPrivacy)), None)
         self.private = privacy is not None
+        self._began_by_count |= self.private
         if stage == "test":
             self._setup_test(module.tokenization)
             return
