@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from .account import refuse_doubts
 from .errors import InputError
-from .labels import as_classes, doubts, in_order, label_name, notes_about_absent
+from .labels import as_classes, doubts, doubts_about_scores, in_order, label_name, notes_about_absent
 from .wording import listed
 
 _FAR = 0.15
@@ -30,15 +30,18 @@ class RankClasses(NamedTuple):
     """Whether its labels are from cells, and not from the names of folders."""
     inner: Sequence[str] = ()
     """If it has one class only: the subfolders of that class."""
+    holds_out: bool = False
+    """Whether its validation was drawn from its training data, which loses rare classes only by chance."""
 
     @property
     def labels(self) -> set[str]:
         """The classes of all splits."""
         return {*self.train, *self.val, *self.test}
 
-    def validates_much(self, label: str) -> bool:
-        """Check whether a class is a tenth of validation, with more examples than a rare one has by chance."""
-        return self.val.get(label, 0) >= max(3, sum(self.val.values()) / 10)
+    def validates_much(self, labels: Sequence[str]) -> bool:
+        """Check whether these classes together are a tenth of validation, with more examples than a rare one has."""
+        examples = sum(self.val.get(label, 0) for label in labels)
+        return not self.holds_out and examples >= max(3, sum(self.val.values()) / 10)
 
 
 def agree(ranks: Sequence[RankClasses], trains: bool, declared: list[str]) -> tuple[list[str], list[str]]:
@@ -74,6 +77,9 @@ def agree(ranks: Sequence[RankClasses], trains: bool, declared: list[str]) -> tu
         if unknown := sorted(found - set(given)):
             raise InputError(f"--data.classes does not list {listed(map(repr, unknown))}")
         return given, notes
+    has_cells = any(own.has_cells for own in ranks)
+    if trains and has_cells and not declared:
+        refuse_doubts(doubts_about_scores(found))
     spelled: dict[str, str] = {}
     for label in sorted(found):
         other = spelled.setdefault(_plain(label), label)
@@ -84,12 +90,11 @@ def agree(ranks: Sequence[RankClasses], trains: bool, declared: list[str]) -> tu
         if trains and not declared:
             raise InputError(f"a class is spelled {other!r} and {label!r}: rename one, or {as_classes(found)}")
     shares_none = not any(trained.intersection(own.val) for own in ranks)
-    large = [label for label in untrained if shares_none or any(own.validates_much(label) for own in ranks)]
-    if large and not declared:
-        doubt = f"much of validation has the class(es) {listed(map(repr, large), 3)}, which training lacks"
+    if untrained and not declared and (shares_none or any(own.validates_much(untrained) for own in ranks)):
+        doubt = f"much of validation has the class(es) {listed(map(repr, untrained), 3)}, which training lacks"
         raise InputError(f"{doubt}: rename them, or {as_classes(found)}")
     if trains and not declared:
-        refuse_doubts(doubts(sorted(found), any(own.has_cells for own in ranks)))
+        refuse_doubts(doubts(sorted(found), has_cells))
     if trains:
         notes += notes_about_absent(declared, trained)
     return declared or in_order(found), notes

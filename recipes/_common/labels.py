@@ -19,6 +19,7 @@ _ENTRY = r"""(?:'[^']*'|"[^"]*"|-?[\d.]+)"""
 _LIST = re.compile(rf"\[\s*(?:{_ENTRY}(?:[,\s]+{_ENTRY})*\s*)?\]")
 """A list in a cell of a table, as Python, numpy and JSON write it."""
 _OWN_MODULE = "for that task, train your own LightningModule with any strategy"
+_LONGEST_ADVICE = 300
 
 
 @lru_cache(maxsize=4096)
@@ -27,7 +28,8 @@ def label_name(text: str) -> str:
     name = unicodedata.normalize("NFC", " ".join(text.split()))
     number = unicodedata.normalize("NFKC", name)
     if re.fullmatch(r"-?\d([.,]\d+)?[eE][+-]\d\d", number):  # as numpy.savetxt and spreadsheets write it
-        number = f"{float(number.replace(',', '.')):f}"
+        value = float(number.replace(",", "."))
+        number = f"{value:f}" if value.is_integer() else number
     # pandas writes 1.0 in a column with an empty cell. 1.000 may be a thousand.
     if whole := re.fullmatch(r"(-?\d+)([.,](0{1,2}|0{4,}))?", number):
         return whole[1]
@@ -81,19 +83,27 @@ def as_classes(classes: Collection[str]) -> str:
     return f"pass {option('classes', in_order(classes))}"
 
 
+def doubts_about_scores(classes: Collection[str]) -> list[str]:
+    """Name the cells that may be the targets of a regression, which has about as many values as rows."""
+    scores = sorted(name for name in classes if _NUMBER.fullmatch(name) and re.search("[.,%]|[eE]-", label_name(name)))
+    if not scores:
+        return []
+    advice = as_classes(classes) if sum(map(len, classes)) <= _LONGEST_ADVICE else "list them in --data.classes"
+    doubt = f"look like scores, and this recipe does not do regression ({_OWN_MODULE})"
+    return [f"the label(s) {listed(map(repr, scores), 3)} {doubt}; if they are classes, {advice}"]
+
+
 def doubts(classes: Sequence[str], are_cells: bool = True) -> list[str]:
-    """Name the classes that may be something else. The names of folders, unlike cells, are no scores or lists."""
+    """Name the classes that may be something else. The names of folders, unlike cells, are no lists."""
     unlabeled = placeholders(classes)
     kinds = {
         f"may mean that an example has no label; to skip those, pass {option('ignore_labels', unlabeled)}": unlabeled
     }
     if are_cells:
         numbers = [name for name in classes if _NUMBER.fullmatch(name)]
-        scores = [name for name in numbers if re.search("[.,%]", label_name(name))]
         lists = sorted({*_separated(classes), *_spaced(classes)})
         names = sorted(set(classes) - {*numbers, *lists, *unlabeled})
         kinds |= {
-            f"look like scores, and this recipe does not do regression ({_OWN_MODULE})": scores,
             f"look like lists, and a row can have only one label ({_OWN_MODULE})": lists,
             "may name the classes that other rows number": names if min(len(names), len(numbers)) > 1 else [],
         }

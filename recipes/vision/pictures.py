@@ -243,6 +243,7 @@ class PictureFolder(DividedData):
             self._given = spelled(self._typed_classes, self._found)
         train, val, test = (counts_of(self.splits[name]) for name in ("train", "val", "test"))
         own = RankClasses(list(train), dict(val), list(test), self._given, has_cells=folder.classes_from is not None)
+        own = own._replace(holds_out=self._drawn is not None)
         if not own.has_cells and len(own.labels) == 1:
             paths = (picture.name.split("/") for picture in chain.from_iterable(self.splits.values()))
             own = own._replace(inner=sorted({path[1] for path in paths if len(path) > 2}))

@@ -18,6 +18,7 @@ from tests.support.layouts import MODEL, advised, image, images, sizes, texts, w
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 LABELS = ["cat", "dog"] * 6
+TEXT = "t{} is longer than a name"
 KINDS = ["texts", "chats", "table", "shard"]
 
 
@@ -30,7 +31,8 @@ def reader(kind: str, label: str = "label", **columns: list):
     """Write twelve rows with further columns, which repeat their values, and return what reads them."""
     rows = []
     for k in range(12):
-        inputs = {"chats": {"prompt": f"q{k}", "completion": "a"}, "texts": {"text": f"t{k}"}}
+        text = TEXT.format(k)
+        inputs = {"chats": {"prompt": text, "completion": "a"}, "texts": {"text": text}}
         inputs |= {"table": {"file": f"{k}.png"}, "shard": {"image": image(k)}}
         rows.append(inputs[kind] | {label: LABELS[k]} | {name: own[k // 2 % len(own)] for name, own in columns.items()})
         if kind == "table":
@@ -464,7 +466,7 @@ def test_rows_that_are_all_held_out_can_be_trained_on() -> None:
 
 def test_the_rows_of_a_test_path_are_not_trained_on() -> None:
     read = reader("texts")
-    write("new.csv", [{"text": f"t{k}", "label": LABELS[k]} for k in range(2)])
+    write("new.csv", [{"text": TEXT.format(k), "label": LABELS[k]} for k in range(2)])
     assert sizes(read(test_path="new.csv")) == [10, 0, 2]
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from recipes._common.labels import doubts
+from recipes._common.labels import doubts, doubts_about_scores
 from recipes.vision import labels
 from recipes.vision.masks import doubts_about_masks
 from recipes.vision.pictures import PictureFolder
@@ -106,7 +106,7 @@ def test_further_bands_are_named(kind: str, capsys) -> None:
     ],
 )
 def test_labels_that_are_no_classes(classes: str, said: str | None) -> None:
-    found = doubts(classes.split(";"))
+    found = doubts_about_scores(classes.split(";")) + doubts(classes.split(";"))
     assert f"look like {said}" in found[0] if said else not found
 
 

@@ -131,7 +131,30 @@ def test_a_small_sample_of_many_classes_needs_no_option() -> None:
     assert "30 classes; 20 with one example" in LabeledTexts("a.csv").preview(MODEL)
 
 
-@pytest.mark.parametrize("labels", [[0.25, 0.5], ["2.5E-01", "5.0E-01"]])
+@pytest.mark.parametrize("label", ["Headline{}", "1{}"])
+def test_a_column_with_another_value_in_nearly_each_row_needs_a_decision(label: str) -> None:
+    write("a.csv", [{"text": f"t{k}", "target": label.format(k % 598)} for k in range(600)])
+    with pytest.raises(ValueError, match="598 classes in 600 examples may be no labels") as refusal:
+        LabeledTexts("a.csv").preview(MODEL)
+    assert "598 classes" in LabeledTexts("a.csv", **advised(refusal.value)).preview(MODEL)
+
+
+@pytest.mark.parametrize(("rows", "classes"), [(30, 30), (100, 70)])
+def test_a_sample_may_have_most_classes_only_once(rows: int, classes: int) -> None:
+    write("a.csv", [{"text": f"t{k}", "label": f"intent{k % classes}"} for k in range(rows)])
+    assert f"{classes} classes" in LabeledTexts("a.csv").preview(MODEL)
+
+
+@pytest.mark.parametrize("splits", [["train"], ["train", "val"]])
+def test_the_targets_of_a_regression_are_refused_in_a_short_line(splits: list[str]) -> None:
+    for start, split in enumerate(splits):
+        write(f"set/{split}.jsonl", [{"text": f"{split} {k}", "target": start + k / 701} for k in range(500)])
+    with pytest.raises(ValueError, match=r"look like scores.*--data\.classes") as refusal:
+        LabeledTexts("set").preview(MODEL)
+    assert len(str(refusal.value)) < 300
+
+
+@pytest.mark.parametrize("labels", [[0.25, 0.5], ["2.5E-01", "5.0E-01"], [1e-05, 2e-05], [1e-08, 0]])
 def test_fractions_are_classes_only_on_request(labels: list) -> None:
     write("a.jsonl", [{"text": f"t{k}", "label": labels[k % 2]} for k in range(12)])
     with pytest.raises(ValueError, match="look like scores") as refusal:
@@ -159,6 +182,27 @@ def test_a_large_class_that_only_validation_has_needs_a_decision() -> None:
     with pytest.raises(ValueError, match="'dogs', which training lacks") as refusal:
         images("set")
     assert sizes(images("set", **advised(refusal.value))) == [12, 8, 0]
+
+
+def test_many_small_classes_that_only_validation_has_need_a_decision() -> None:
+    for k in range(48):
+        write(f"set/train/c{k % 12}/{k}.png", image(k))
+        write(f"set/val/{'class' if k % 12 else 'c'}{k % 12}/{k}.png", image(48 + k))
+    write("texts/train.csv", [{"text": f"t{k}", "label": f"c{k % 12}"} for k in range(48)])
+    write("texts/val.csv", [{"text": f"v{k}", "label": f"{'class' if k % 12 else 'c'}{k % 12}"} for k in range(48)])
+    with pytest.raises(ValueError, match="8 more, which training lacks"):
+        LabeledTexts("texts").preview(MODEL)
+    with pytest.raises(ValueError, match="8 more, which training lacks"):
+        images("set")
+
+
+def test_rare_classes_that_one_of_several_machines_holds_out_need_no_decision() -> None:
+    labels = [*LABELS * 10, *(f"rare{k}" for k in range(100))]
+    write("a.csv", [{"text": f"t{k}", "label": label} for k, label in enumerate(labels)])
+    data = LabeledTexts("a.csv")
+    data._is_alone = False
+    with pytest.warns(UserWarning, match="only validation has .* more"):
+        assert "102 classes" in data.preview(MODEL)
 
 
 def test_named_and_numbered_classes_need_a_decision_however_many_they_are() -> None:
@@ -255,6 +299,18 @@ def test_a_long_notice_needs_no_decision_but_stories_with_several_questions_do()
     write("b.jsonl", [row | {"story": f"It was late on day {k // 4}. " * 4} for k, row in enumerate(rows)])
     with pytest.raises(ValueError, match="story"):
         records("b.jsonl")
+
+
+@pytest.mark.parametrize("is_sorted", [False, True])
+@pytest.mark.parametrize(
+    "stories",
+    [["It was late.", "It was early."], ["-", "It was late."], [f"It was late on day {k}. " * 4 for k in range(9)]],
+)
+def test_few_distinct_texts_need_a_decision_in_any_order(stories: list[str], is_sorted: bool) -> None:
+    cells = sorted(stories * 20) if is_sorted else stories[::-1] * 20
+    write("a.jsonl", [{"question": f"Q{k}?", "story": cell, "answer": "A"} for k, cell in enumerate(cells)])
+    with pytest.raises(ValueError, match=rf": {len(cells) - cells.count('-')} row.s. have an unused text in 'story'"):
+        records("a.jsonl")
 
 
 @pytest.mark.parametrize("tools", [[], [{"function": {"name": "count"}}]])

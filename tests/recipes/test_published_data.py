@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from lightning_dopt.recipes._common.given_classes import spelled
-from lightning_dopt.recipes._common.labels import doubts
+from lightning_dopt.recipes._common.labels import doubts, doubts_about_scores
 from lightning_dopt.recipes.last_checkpoint import LastCheckpoint
 from lightning_dopt.recipes.llm.classify import LabeledTexts, TextClassifier, network
 from lightning_dopt.recipes.llm.finetune import files
@@ -143,6 +143,7 @@ def test_classes_with_names_and_with_numbers_are_refused() -> None:
 @pytest.mark.parametrize("labels", ["-1 1", "-2 -1 0 1 2", "World Sci/Tech", "C C++", "arts/film arts/music"])
 def test_usual_classes_raise_no_doubt(labels) -> None:
     assert not doubts(labels.split())
+    assert not doubts_about_scores(labels.split())
 
 
 @pytest.mark.slow

@@ -24,8 +24,8 @@ from ..._common.data_sets import layouts
 from ..._common.data_sharing import PAD, gather
 from ..._common.errors import InputError
 from ..._common.given_classes import spelled
-from ..._common.labels import as_declared, common_order, label_name
-from ..._common.wording import listed, warn
+from ..._common.labels import as_declared, common_order, doubts_about_scores, label_name
+from ..._common.wording import listed, option, warn
 from ..finetune import files, preview, rows
 from ..finetune.data import TextData
 from ..finetune.dataset import Split
@@ -37,6 +37,8 @@ from .records import Labeled, LabeledColumns, declared_in
 
 _EMPTY = ("NaN", "nan", "NAN", "<NA>", "#N/A", "\\N")
 """What numpy, pandas, spreadsheets and databases write into an empty cell."""
+_SMALL_SAMPLE = 50
+"""In up to this many examples, nearly each may have another class by chance."""
 _LONGEST_TOKEN = 100
 """Characters for each token of the context beyond which a text is not even tokenized."""
 
@@ -231,8 +233,14 @@ class LabeledTexts(TextData):
         given = None if self._given is None else spelled(self._given, counts)
         self.found = {*counts, *(given or ())}
         declared = self._as_declared()
-        of_rank = list(train), dict(val), [], given, not self._documents
+        of_rank = list(train), dict(val), [], given, not self._documents, (), not self._own_val
         ranks = [RankClasses(*rank) for rank in gather(self.trainer, of_rank)]
+        are_free = trains and given is None and not declared and any(rank.has_cells for rank in ranks)
+        are_distinct = list(counts.values()).count(1) > max(_SMALL_SAMPLE, 0.9 * counts.total())
+        if are_free and are_distinct and self.columns.names is None and not doubts_about_scores(counts):
+            used = option("columns", list(self.train.examples.about["used"]))
+            advice = f"if they are, pass {used}; if not, name other columns there"
+            raise InputError(f"{len(counts):,} classes in {counts.total():,} examples may be no labels; {advice}")
         self.classes, notes = agree(ranks, trains, declared)
         if given is None and len(counts) < 2:
             raise InputError(
