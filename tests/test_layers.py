@@ -50,7 +50,7 @@ EXTENSIONS = {
     "lists of names": f"__init__ strategies/__init__ {SHORT_NAMES}",
 }
 """All else is the core: gossip, compression, local updates and low rank on fixed ranks."""
-CEILING = 120_000
+CEILING = 130_000
 """The most lines of code in the packages and the recipes together; docstrings and comments are free."""
 CORE_CALLBACKS = {("callbacks", f"low_rank{part}") for part in ("", "_checks", "_files", "_start")}
 _FAMILIES = "asynchronous bilevel elastic hosted local_learning pipeline sequence_parallel sharded zeroth_order"

@@ -79,6 +79,10 @@ class Agreement:
         """Act on the last agreement already now, if :meth:`before_batch` would. Collective."""
         self._at_syncs.end_earlier()
 
+    def close(self) -> None:
+        """Forget an agreement that no step has needed."""
+        self._at_syncs.close()
+
     def is_due(self) -> bool:
         """Return whether ranks agree before the next step, because they synchronize in it anyway."""
         engine = self.driver.engine

@@ -123,6 +123,10 @@ class AtSyncs:
         else:
             pending()
 
+    def close(self) -> None:
+        """Let go of the last exchange, which would keep its process group and the threads of that alive."""
+        self._pending = None
+
     def end_earlier(self) -> None:
         """End the last exchange, if the next one is due. Collective."""
         if self._pending is not None and self._is_due():

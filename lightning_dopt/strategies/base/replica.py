@@ -194,6 +194,7 @@ class Replica:
         """Release the engine, also after an error. Not collective."""
         self.mean.hide()
         self.mean.known.forget()
+        self.agreement.close()
         self.driver.close()
         self.engine.flat.release()
 

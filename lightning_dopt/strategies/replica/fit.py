@@ -196,6 +196,8 @@ class Fit:
         remove_callbacks(self.driver.trainer)
         if self.logged is not None:
             self.logged.close()
+        # They hold process groups, and the threads of those must end before Python does.
+        self.logged = self._batch_norm = None
         self.replica.close()
 
 

@@ -85,7 +85,9 @@ class Trial:
         self._clock.lap()
         self._clock.wait()
         self._collect()
-        counts = {"parameters": sum(weight.numel() for weight in engine.parameters.values()), "steps": steps}
+        # The engine may have a thawed weight that nothing steps.
+        held = {p for each in self._driver.trainer.optimizers for group in each.param_groups for p in group["params"]}
+        counts = {"parameters": sum(weight.numel() for weight in held if weight.requires_grad), "steps": steps}
         times: dict[Phase, float] = {"batch": timed, "optimizer": timed, "round": timed / length}
         if pauses := len(self._pauses):
             counts["validate_every"] = max(1, steps // pauses)
