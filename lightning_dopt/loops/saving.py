@@ -95,7 +95,6 @@ def load_replica_state(run: RunState, state: State) -> None:
     _load_weights_and_optimizers(run, state)
     run.loop.step = state.get("step", state["engine"]["step"])
     run.replica.load_state_dict(state)
-    run.replica.continue_as_it_is()
     if run.driver.scaler and state["scaler"]:
         run.driver.scaler.load_state_dict(state["scaler"])
     rng.set_rng_state(state["rng"])

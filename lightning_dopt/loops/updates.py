@@ -14,9 +14,6 @@ from torch.optim import Optimizer
 
 from lightning_dopt.strategies.base.optimizers import parameters_of
 
-_PAUSE = 8
-"""Steps for which an optimizer may pause before its weights count as frozen. A generator's pauses are shorter."""
-
 
 class _Update(NamedTuple):
     step: int
@@ -60,13 +57,17 @@ class Updates:
             each: _Update(step, each, [*set(parameters_of(each)).intersection(planned)]) for each in optimizers
         }
 
+    def forget(self) -> None:
+        """Forget all updates, since a checkpoint replaces them."""
+        self._last = {}
+
     def weights(self, step: int, at_its_start: bool) -> set[Tensor]:
-        """Return the weights of the latest updates that are frozen at this moment.
+        """Return the weights of the updates in a step and the one before that are frozen at this moment.
 
         Args:
             step: The number of complete steps.
             at_its_start: Whether the step is beginning. Then ``requires_grad`` is right, unless the loop toggles it.
         """
-        recent = [update for update in self._last.values() if update.step >= step - _PAUSE]
+        recent = [update for update in self._last.values() if update.step >= step - 1]
         counted = [update for update in recent if not at_its_start or update.is_toggled]
         return {weight for update in counted for weight in update.weights if not weight.requires_grad}

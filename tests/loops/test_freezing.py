@@ -65,14 +65,14 @@ def fitted(model, plan):
     return model
 
 
-def looped(model, plan, set_to_none=True):
+def looped(model, plan):
     optimizer = model.configure_optimizers()
     with dopt.attach(model, optimizer, plan):
         for step, batch in enumerate(batches()):
             model.before(step)
             backward(model, batch)
             optimizer.step()
-            optimizer.zero_grad(set_to_none)
+            optimizer.zero_grad()
     return model
 
 
@@ -199,7 +199,40 @@ def an_early_stop_within_the_mean_model_leaves_that(_):
     assert torch.equal(flat(model), evaluated)
 
 
+def weights_that_are_loaded_after_a_resume_stay(folder):
+    for total in (6, STEPS):
+        model = Freezes()
+        optimizer = model.configure_optimizers()
+        with dopt.attach(model, optimizer, plans.diloco(4)) as run:
+            if run.resume(folder / "last.ckpt"):
+                model.load_state_dict(Model(seed=7).state_dict(), strict=False)
+                optimizer.param_groups[0]["lr"] = 1e-7
+            for step in run.steps(total):
+                backward(model, batches()[step])
+                optimizer.step()
+            run.save(folder / "last.ckpt")
+    assert torch.allclose(flat(model), flat(Model(seed=7)), atol=1e-4)
+
+
+def stale_zeros_of_a_frozen_layer_are_not_sent(_):
+    def sent(set_to_none):
+        model = Freezes(lambda step: step < 4)
+        optimizer = model.configure_optimizers()
+        with dopt.attach(model, optimizer, plans.compressed_ddp()) as run:
+            for step, batch in enumerate(batches()):
+                before = run.ledger.total
+                model.before(step)
+                backward(model, batch)
+                optimizer.step()
+                optimizer.zero_grad(set_to_none)
+            return run.ledger.total - before
+
+    assert sent(set_to_none=False) == sent(set_to_none=True)
+
+
 CASES = [
+    weights_that_are_loaded_after_a_resume_stay,
+    stale_zeros_of_a_frozen_layer_are_not_sent,
     ranks_may_freeze_different_layers,
     a_layer_that_is_frozen_in_turn_costs_few_restarts,
     a_resume_is_exact_with_a_decaying_rate_and_weights_that_each_step_normalizes,

@@ -34,10 +34,9 @@ def for_loops(drawn, seed):
     chosen |= {axis: PLAIN[axis] for axis, choices in _KEPT.items() if chosen[axis] not in choices}
     if chosen["freeze"] == "none":
         chosen["freeze"] = numbers.choice(_KEPT["freeze"])
-    if chosen["loop"] != "automatic" and chosen["freeze"] != "none":
-        chosen["freeze"] = (
-            "always"  # the second optimizer's update begins the next step, before a layer can be frozen for it
-        )
+    # The Trainer's ranks agree before each batch, and those of a loop in each step, which may be later.
+    if (chosen["loop"], chosen["accumulate"]) != ("automatic", "1") and chosen["freeze"] != "none":
+        chosen["freeze"] = "always"
     habits = Habits(**chosen | {"method": ADVISED[seed % len(ADVISED)]})
     habits.make_possible()
     if habits.validation == "within" and habits.accumulate != "1":

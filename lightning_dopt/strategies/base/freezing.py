@@ -173,7 +173,9 @@ class Freezing:
 
 def average_gradients(parameters: list[Tensor], ranks: World, label: str) -> Comm[None]:
     """Give parameters the exact mean of their gradients, if any rank has one."""
-    present = upload([p.grad is not None for p in parameters], torch.uint8, parameters[0].device)
+    # zero_grad(set_to_none=False) leaves zeros in a layer that is frozen for good.
+    has_gradient = [p.grad is not None and (p.requires_grad or bool(p.grad.any())) for p in parameters]
+    present = upload(has_gradient, torch.uint8, parameters[0].device)
     used = yield ranks.all_reduce_max(present, label)
     for parameter in compress(parameters, used.tolist()):
         own = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
