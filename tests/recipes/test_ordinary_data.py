@@ -302,14 +302,12 @@ def test_a_long_notice_needs_no_decision_but_stories_with_several_questions_do()
 
 
 @pytest.mark.parametrize("is_sorted", [False, True])
-@pytest.mark.parametrize(
-    "stories",
-    [["It was late.", "It was early."], ["-", "It was late."], [f"It was late on day {k}. " * 4 for k in range(9)]],
-)
-def test_few_distinct_texts_need_a_decision_in_any_order(stories: list[str], is_sorted: bool) -> None:
+@pytest.mark.parametrize("count", [2, 9])
+def test_few_distinct_texts_need_a_decision_in_any_order(count: int, is_sorted: bool) -> None:
+    stories = [f"It was late on day {k}. " * 4 for k in range(count)]
     cells = sorted(stories * 20) if is_sorted else stories[::-1] * 20
     write("a.jsonl", [{"question": f"Q{k}?", "story": cell, "answer": "A"} for k, cell in enumerate(cells)])
-    with pytest.raises(ValueError, match=rf": {len(cells) - cells.count('-')} row.s. have an unused text in 'story'"):
+    with pytest.raises(ValueError, match=rf": {len(cells)} row.s. have an unused text in 'story'"):
         records("a.jsonl")
 
 
@@ -353,3 +351,12 @@ def test_calls_have_only_their_own_arguments_in_any_format(save: str) -> None:
     getattr(datasets.Dataset.from_list(rows), save)(name)
     found = [record for _, record in TextData(name)._records(Path(name))]
     assert [{"messages": chat.messages, "tools": chat.tools} for chat in found] == rows
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [["Science and Technology", "History and Geography"], ["Creative Commons Attribution 4.0. " * 3] * 9 + [None]],
+)
+def test_categories_and_a_license_with_gaps_need_no_decision(cells: list[str | None]) -> None:
+    write("a.jsonl", [{"question": f"Q{k}?", "about": cell, "answer": "A"} for k, cell in enumerate(cells * 20)])
+    assert records("a.jsonl")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from operator import length_hint
 from pathlib import Path
 from typing import Any
@@ -78,6 +78,8 @@ _PASSAGES = ("context", "contexts", "passage", "passages", "paragraph", "article
 """A prompt may depend on these, however short they are."""
 _WORDS = re.compile(r"[^\W\d_]\W*\s|[^\0-\u0dff]")
 """Is found in a text, also in a script without spaces, but not in an id, a date or an address."""
+_LONGEST_NAME = 60
+_MOST_NAMES = 1000
 _TWO_ANSWERS = "have different answers in"
 _UNUSED_TEXT = "have an unused text in"
 REFUSED = (preferences.MAYBE_BAD, _TWO_ANSWERS, _UNUSED_TEXT)
@@ -118,39 +120,33 @@ class Columns:
         self.present: set[str] = set()
         """The columns that have values in any row for training, so that advice suits all rows."""
         self._unused: dict[str, _Unused] = {}
-        self._constant: dict[str, Any] | None = None
-        """The unused cells that all rows so far have in common."""
 
     def reset(self) -> None:
         """Begin to count again."""
         self.used.clear()
         self.doubts.clear()
         self._unused.clear()
-        self._constant = None
 
     def note_unused(self, cells: Mapping[str, Any], inputs: Sequence[str], used: list[str]) -> None:
         """Count the unused cells of a row that have a longer text than its inputs, and do not repeat them."""
-        if self._constant is None:
-            self._constant = dict(cells)
-        elif not self._constant.items() <= cells.items():
-            self._constant = {name: cell for name, cell in self._constant.items() if cells.get(name) == cell}
         length = sum(map(len, inputs))
-        # Rows may have thousands of numbers, and most of them need no loop.
+        # Rows may have thousands of numbers, so a column counts from its first long text on, and most rows need no loop.
         may_have_text = max(map(length_hint, cells.values())) > length or list in map(type, cells.values())
         long = [name for name, cell in cells.items() if _is_long(cell, length)] if may_have_text else []
-        for name in dict.fromkeys([*long, *filter(cells.__contains__, _PASSAGES)]):
+        for name in dict.fromkeys([*long, *filter(cells.__contains__, (*_PASSAGES, *self._unused))]):
             key, text = normalized(name), _joined(cells[name])
             if key in used or key in self._no_inputs or "rejected" in key or is_empty(text):
                 continue
-            is_text = isinstance(text, str) and (key in _PASSAGES or _is_long(text, length))
-            if is_text and inputs[0] not in text and text not in inputs[0]:
-                self._unused.setdefault(name, _Unused(used)).texts += 1
+            column = self._unused.get(name) or self._unused.setdefault(name, _Unused(used))
+            column.rows += 1
+            is_text = isinstance(text, str) and (key in _PASSAGES or (len(text) > length and column.is_free(text)))
+            column.texts += is_text and inputs[0] not in text and text not in inputs[0]
 
     def all_doubts(self) -> dict[str, int]:
-        """Return the :attr:`doubts`, with the unused columns that may be inputs. A few remarks and a constant are none."""
+        """Return the :attr:`doubts`, with the unused columns that mostly may be inputs. A few remarks and a constant are none."""
         few = max(self.used.values(), default=0) / 20
-        notices = [name for name in self._constant or () if normalized(name) not in _PASSAGES]
-        found = [name for name, column in self._unused.items() if column.texts > few and name not in notices]
+        varying = {name: column for name, column in self._unused.items() if len(column.hashes) != 1}
+        found = [name for name, column in varying.items() if column.texts > max(column.rows / 2, few)]
         if not found:
             return dict(self.doubts)
         count, used = self._unused[found[0]].texts, self._unused[found[0]].used
@@ -319,8 +315,20 @@ class _Unused:
 
     used: list[str]
     """The columns that are."""
+    rows: int = 0
     texts: int = 0
     """The rows in which it may be an input."""
+    hashes: set[int] = field(default_factory=set)
+
+    def is_free(self, text: str) -> bool:
+        """Check for words that are not the name of a category, which is short and recurs."""
+        if hash(text) in self.hashes:
+            return len(text) > _LONGEST_NAME
+        if not _WORDS.search(text):
+            return False
+        if len(self.hashes) < _MOST_NAMES:
+            self.hashes.add(hash(text))
+        return True
 
 
 class _Cells:
