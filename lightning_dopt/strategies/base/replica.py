@@ -93,7 +93,7 @@ class Replica:
         self.has_begun = True
         self.driver.unstepped.remember()
         # Without the interruption, these ranks would follow frozen layers at their next agreement.
-        can_wait = self._is_resumed and self._ranks.in_step and self._may_alternate and not self._shares_gradients
+        can_wait = self._is_resumed and self._ranks.in_step and self._may_alternate and not self._must_follow_now()
         has_new_layers = not can_wait and self._loop.shows_frozen and self.changes.trainable_changed
         # A hook may update buffers or a frozen teacher in each step. A resumed run must not forget its state for that.
         has_new_values = self.changes.values_changed(only_trained=self._is_resumed)
@@ -121,14 +121,14 @@ class Replica:
             is_due = self.driver.writes.on_write == "agree" and self.engine.communicates()
             cannot_wait = is_due and self.changes.trainable_changed
         else:
-            # Ranks that step a new layer along their own gradients would stay apart.
-            cannot_wait = self._shares_gradients and self.changes.has_new_layers
+            cannot_wait = self._must_follow_now()
         if cannot_wait:
             self.changes.follow()
 
-    @property
-    def _shares_gradients(self) -> bool:
-        return any(self.engine.gradients) and self._ranks.size > 1 and not self._ranks.may_miss_some
+    def _must_follow_now(self) -> bool:
+        """Return whether ranks would step a new layer along their own gradients, and so stay apart."""
+        shares_gradients = any(self.engine.gradients) and not self._ranks.may_miss_some
+        return shares_gradients and self.changes.has_new_layers
 
     def follow_optimizers(self) -> None:
         """Continue with the optimizers that the user's code has given the loop."""
