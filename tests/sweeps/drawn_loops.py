@@ -117,7 +117,8 @@ class Loop:
         habits = self.habits
         engine = self.run.engine
         # The module is never called, so a hook cannot see its forward pass.
-        if engine.corrections or not engine.begun or habits.buffer != "none" or self._freezes_in_steps:
+        writes = (habits.buffer, habits.bounds) != ("none", "none")
+        if engine.corrections or not engine.begun or writes or self._freezes_in_steps:
             self.run.before_step()
         self.module.train_on = lambda *_: None
         self.module.training_step(self._typed(batch), index)
