@@ -35,8 +35,9 @@ def for_loops(drawn, seed):
     if chosen["freeze"] == "none":
         chosen["freeze"] = numbers.choice(_KEPT["freeze"])
     # The Trainer's ranks agree before each batch, and those of a loop in each step, which may be later.
-    if (chosen["loop"], chosen["accumulate"]) != ("automatic", "1") and chosen["freeze"] != "none":
-        chosen["freeze"] = "always"
+    if (chosen["loop"], chosen["accumulate"]) != ("automatic", "1"):
+        chosen["freeze"] = "none" if chosen["freeze"] == "none" else "always"
+        chosen["bounds"] = "none"
     habits = Habits(**chosen | {"method": ADVISED[seed % len(ADVISED)]})
     habits.make_possible()
     if habits.validation == "within" and habits.accumulate != "1":
