@@ -13,6 +13,7 @@ from lightning.pytorch.strategies import DDPStrategy
 
 import lightning_dopt as dopt
 from lightning_dopt.engine import build
+from lightning_dopt.engine.codec_fitter import CodecFitter
 from lightning_dopt.engine.mean_choice import Mean, MeanChoice
 from lightning_dopt.flat.slots import buckets
 from tests.support.habits import BATCHES, CLASSES, EPOCHS, FORBIDDEN, Habits, draw, module_with
@@ -172,6 +173,8 @@ class OwnTrial:
         with (
             tempfile.TemporaryDirectory() as folder,
             mock.patch.object(build, "buckets", lambda lane, _: buckets(lane, size)),
+            # A busy machine looks like a slow link, for which adaptive_ddp would change its codec.
+            mock.patch.object(CodecFitter, "_choose_rung"),
         ):
             path = Path(folder, "saved.ckpt")
             try:

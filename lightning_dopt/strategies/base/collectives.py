@@ -13,6 +13,7 @@ from typing_extensions import override
 from lightning_dopt._utils.checks import check_choice
 from lightning_dopt.comm import ProcessGroupWorld
 from lightning_dopt.comm.links import OnLostPeer
+from lightning_dopt.engine import Engine
 from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import DDPStrategy
 from lightning_dopt.processes.survivors import Survivors, warn_of_launcher
@@ -52,6 +53,11 @@ class Collectives(BaseStrategy, DDPStrategy):
                 "with a name without '_notebook'"
             )
         super().__init__(start_method=start_method, **options)
+
+    @property
+    def engine(self) -> Engine | None:
+        """The engine of the present or the last fit, if each rank has a whole replica."""
+        return None
 
     @property
     @override
