@@ -124,7 +124,8 @@ def a_thawed_layer_is_saved_although_it_was_left_out(folder):
         model.before(0)
         optimizer = adam(model.parameters())
         with dopt.attach(model, optimizer, PLANS["slow_link"]()) as run:
-            run.left_out = frozenset(name for name, p in model.named_parameters() if not p.requires_grad)
+            named = model.named_parameters(remove_duplicate=False)
+            run.left_out = frozenset(name for name, p in named if not p.requires_grad)
             run.resume(folder / "last.ckpt")
             for step in run.steps(steps):
                 model.before(step)
