@@ -1,4 +1,4 @@
-"""The trial of ``slow_link`` on the pretended GPU: it times the device's work, and never waits for it in a step."""
+"""The trial of ``slow_link`` on the mock GPU: it times the device's work, and never waits for it in a step."""
 
 import importlib
 from contextlib import nullcontext

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 def scheduled_share(optimizers: Iterable[Optimizer], without: Container[int] = ()) -> float:
     """Return the root mean square, over all weights, of the learning rate as a share of the configured one.
 
-    Frozen weights count as 0. So do those whose ``id`` is in ``without``, and those with a rate above the configured one, which no
+    Frozen weights count as 0. So do those with an ``id`` in ``without``, and those with a rate above the configured one, which no
     warm-up explains.
     """
     squares = 0.0
