@@ -12,7 +12,7 @@ from lightning_dopt.sync import ladder, payoff
 from lightning_dopt_command.errors import BadInputError
 from lightning_dopt_command.units import as_seconds
 
-START_TRIPS, PAUSE_TRIPS = 51, 16
+START_TRIPS, PAUSE_TRIPS = 51, 15
 """Round trips before the first step, and for a validation with its checkpoint; see ``tests/strategies/test_round_trips.py``."""
 _PLAIN_CHECKPOINT = 0.4
 """The share of a checkpoint that one machine writes, too. The rest is the state of a replica."""

@@ -138,16 +138,21 @@ class MeanReplica:
                 if part.numel < lane.numel:
                     _wait_for_device(mean)
 
+        of_buffers = known["buffers"].clone() if "buffers" in known else None
         apart = [k for k, lane in enumerate(lanes) if k in own and known.get(k) is not lane.live]
         if apart and apart == self._last_apart and all(k in known for k in apart):
             # No rank has changed these lanes since their last mean.
             squared_distance = self._last_distance
+        elif apart and of_buffers is None and buffers.buffers and buffers.lane.live.dtype == squared_distance.dtype:
+            # One message saves a round trip. The statistics of BatchNorm have this type.
+            both = yield from self.mean(torch.cat([own["buffers"], squared_distance.to(own["buffers"])]), label)
+            of_buffers, squared_distance = both[:-1], both[-1:].to(device, copy=True)
         elif apart:
             squared_distance = yield from self.mean(squared_distance, label)
         self._last_apart = apart
         self._last_distance = squared_distance
-        if "buffers" in known:
-            means.append(known["buffers"].clone())
+        if of_buffers is not None:
+            means.append(of_buffers)
         elif "buffers" in own:
             means.append((yield from self.mean(own["buffers"].clone(), label)))
         return squared_distance.sqrt(), means

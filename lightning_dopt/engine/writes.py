@@ -49,6 +49,10 @@ class Writes:
         self._steps: deque[tuple[WeightSample, WeightSample]] = deque(maxlen=max(1, optimizers))
         self._round: tuple[WeightSample, WeightSample] | None = None
         self._last_change: Tensor | None = None
+        self._restored: WeightSample | None = None
+        """The weights of a checkpoint, until the first step after it begins."""
+        self._unjudged: Tensor | None = None
+        """Their change until then. It may be a constraint, so it waits for the size of a step."""
         # A constraint begins with the first steps.
         self._quiet_steps = ROUTINE - 3
         self.written: Tensor | bool = False
@@ -86,14 +90,16 @@ class Writes:
     def _judge(self, change: Tensor, sudden: bool) -> None:
         """Note a write if a change of the sample is too large. All values stay tensors, so that no device is waited for."""
         assert self._last is not None
-        step_sizes = [_distance(before, after) for before, after in self._steps]
-        step = reduce(torch.maximum, step_sizes) if step_sizes else change.new_zeros(())
+        step = self._step_size() if self._steps else change.new_zeros(())
         # A change from NaN is a write, which `change > limit` would miss. One to NaN is for the checks of the syncs to report.
         is_large = ~(change <= self._limit(step, sudden))
         is_finite = torch.linalg.vector_norm(values(self._last), math.inf) < math.inf
         self.written = (is_large & is_finite) | self.written
         previous = 0.0 if self._last_change is None else self._last_change
         self._last_change = torch.where(change > 0, change, previous)
+
+    def _step_size(self) -> Tensor:
+        return reduce(torch.maximum, [_distance(before, after) for before, after in self._steps])
 
     def _limit(self, step: Tensor, sudden: bool) -> Tensor:
         """Return the largest change that is not a write, given the size of a step."""
@@ -106,11 +112,19 @@ class Writes:
             limit = limit + _distance(*self._round)
         return limit
 
+    def _end_restored(self) -> None:
+        if self._restored is not None:
+            self._unjudged = _distance(self._restored, self._sample())
+            self._restored = None
+
     def stepped(self) -> None:
         """Accept the changes of an optimizer step."""
         before, now = self._take()
         if before is not None:
             self._steps.append((before, now))
+        if self._unjudged is not None and len(self._steps) == self._steps.maxlen:
+            self.written = (self._unjudged > REPEATED * self._step_size()) | self.written
+            self._unjudged = None
         self._round = None
         self._quiet_steps += 1
 

@@ -208,7 +208,7 @@ def weights_that_are_loaded_after_a_resume_stay(folder):
             if run.resume(folder / "last.ckpt"):
                 model.load_state_dict(Model(seed=7).state_dict(), strict=False)
                 optimizer.param_groups[0]["lr"] = 1e-7
-            for step in run.steps(total):
+            for step in range(run.step, total):
                 backward(model, batches()[step])
                 optimizer.step()
             run.save(folder / "last.ckpt")

@@ -119,7 +119,7 @@ class Normalized(Regressor):
         super().__init__(lambda: nn.Sequential(nn.Linear(4, 16), nn.BatchNorm1d(16), nn.Linear(16, 1)), adam)
 
 
-@pytest.mark.parametrize(("machines", "start", "pause"), [(2, 51, 16), (8, 105, 21)])
+@pytest.mark.parametrize(("machines", "start", "pause"), [(2, 51, 15), (8, 105, 19)])
 def test_the_round_trips_of_the_start_and_of_a_validation_with_its_checkpoint(machines, start, pause):
     """Of the start, torch's two process groups take 15 on two machines, and six more for each further machine."""
 

@@ -231,4 +231,5 @@ class Replica:
         """Continue from a checkpoint that was loaded after this object was created. It takes the place of :meth:`begin`."""
         self.has_begun = True
         self.driver.writes.begin_again()
+        self.driver.writes.watch_restored()
         self.driver.unstepped.remember()

@@ -86,8 +86,14 @@ class WrittenWeights(Writes):
 
     def begin_again(self) -> None:
         """Forget the weights, because a checkpoint has replaced them together with the engine's state."""
-        self._last = None
+        self._last = self._unjudged = None
         self.written = False
+
+    def watch_restored(self) -> None:
+        """Find weights that are loaded between a resume and its first step, in a loop that has no hook there."""
+        # Other plans would refuse a write, which may be a harmless one.
+        if self.can_restart:
+            self._restored = self._sample()
 
     # ------------------------------------------------------------------ a step
 
@@ -97,6 +103,7 @@ class WrittenWeights(Writes):
             return
         self.settle()
         self._recall_write()
+        self._end_restored()
         if not self._compares_after_backward:
             self._begin_step()
             # Syncs may run before this forward pass. After a round, a correction may put back weights that it has kept.
