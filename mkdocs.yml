@@ -115,7 +115,6 @@ nav:
           - slow_link against DDP: measurements/slow_links.md
           - Links and faults: measurements/servers.md
           - Low-rank models: measurements/lowrank.md
-          - The tables of five papers: measurements/papers.md
       - Papers: reference/papers.md
       - Claims of the papers: claims.md
       - Architecture: architecture.md

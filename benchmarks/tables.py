@@ -35,6 +35,12 @@ COMPUTED = {
     "step_times": "benchmarks.strategies.replica.speed:steps",
     "memory": "benchmarks.engine.scale.report:cost",
     "pretrained_links": "benchmarks.strategies.pipeline.pretrained_links:table",
+    "lowrank_scratch": "benchmarks.lowrank.scratch:table",
+    "second_machine_chosen": "benchmarks.second_machine.report:chosen",
+    "second_machine_unseen": "benchmarks.second_machine.report:unseen",
+    "blocks": "benchmarks.fine_tuning.blocks:table",
+    "further_fine_tunes": "benchmarks.fine_tuning.report:further",
+    "gossip_risks": "benchmarks.same_loss.gossip_risks:table",
     "finetune_split": "benchmarks.recipes.split:table",
 }
 """The short names of computed tables that have no page."""

@@ -26,8 +26,8 @@ RECIPES = "<!-- the list of all recipes -->"
 STRATEGIES = "<!-- the table of all strategies -->"
 CLASSES = "<!-- the advised classes -->"
 OPTIONS = re.compile(r"<!-- the options of (\S+) -->")
-DOCSTRING = re.compile(r"<!-- docstring: (\S+)(?: from (.+))? -->")
-"""It names the file of a module, and perhaps the heading at which the part for users begins."""
+DOCSTRING = re.compile(r"<!-- docstring: (\S+)(?: from (.+?))?(?: until (.+?))? -->")
+"""It names the file of a module, and perhaps the headings at which the part for the manual begins and ends."""
 ADVISED = (
     "lightning_dopt.strategies.SlowLinkStrategy",
     "lightning_dopt.strategies.CompressedDDPStrategy",
@@ -87,15 +87,17 @@ def on_page_content(html: str, **_: object) -> str:
 
 def with_docstrings(markdown: str) -> str:
     """Return a page with the docstrings of modules in place of their markers."""
-    return DOCSTRING.sub(lambda marker: docstring(marker[1], marker[2]), markdown)
+    return DOCSTRING.sub(lambda marker: docstring(*marker.groups()), markdown)
 
 
-def docstring(path: str, heading: str | None = None) -> str:
-    """Return the docstring of a module as Markdown, from one of its headings on."""
+def docstring(path: str, first: str | None = None, until: str | None = None) -> str:
+    """Return the docstring of a module as Markdown, from the heading ``first`` on and without ``until`` and the rest."""
     text = ast.get_docstring(ast.parse((ROOT / path).read_text(encoding="utf-8"))) or ""
     text = re.sub(r"^(.+)\n-{3,}$", r"### \1", text, flags=re.MULTILINE)
     text = re.sub(r"(?<!`)``([^`]+)``(?!`)", r"`\1`", text).replace("::\n", ":\n")
-    return text[text.index(f"### {heading}\n") :] if heading else text
+    start = text.index(f"### {first}\n") if first else 0
+    end = text.index(f"### {until}\n") if until else len(text)
+    return text[start:end]
 
 
 def printed_by(*words: str) -> str:

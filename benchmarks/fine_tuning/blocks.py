@@ -42,7 +42,12 @@ def scores(width: int, block: int) -> runs.Scores:
 
 
 def table() -> tables.Table:
-    """The loss and the time of each width of a model with each width of a block."""
+    """The loss and the time of each width of a model with each width of a block.
+
+    A Llama with two layers learns the characters of Tiny Shakespeare on two ranks. It takes 600 steps, at a learning rate of
+    0.0005 for the width 384 and half of that for 768. A cell has the held-out loss. The package takes blocks of 128, so that
+    matrices narrower than 256 stay whole. In the 2,000 steps of the benchmark ``widths``, blocks cost 0.6 % at the width 384.
+    """
     rows = []
     for width in RATES:
         found = [scores(width, block) for block in (*BLOCKS, width)]

@@ -49,7 +49,11 @@ def five() -> tables.Table:
 
 
 def further() -> tables.Table:
-    """The jobs that ran through a Trainer."""
+    """The fine-tunes that ran through a Trainer, where ``slow_link`` fitted its rounds to the machine.
+
+    Only DistilBERT had a part in choosing the rule. The weights in bfloat16 are widened for the products, and their other text
+    is Shakespeare. The ResNet has hardly begun to learn at this learning rate under either method, so its rows say little.
+    """
     results = whole_runs.read(RESULTS)
     rows = []
     for name, job in FURTHER.items():

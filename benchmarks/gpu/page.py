@@ -32,10 +32,20 @@ _CAPTIONS = {
         "A Llama has a billion weights. A round is all that `slow_link` adds on one machine, without a link. "
         "A step is compiled, and has 16,384 tokens in bf16-mixed; the low-rank forms have a quarter of the rank."
     ),
-    "advised": "Four ranks stand for two servers, and train 67 million weights with AdamW.",
+    "advised": (
+        "Four ranks stand for two servers, and train 67 million weights with AdamW. "
+        "A launch is that of a kernel, and all other figures are bytes."
+    ),
     "hosted": "One hosted machine trains with rounds of 32 steps in one bit.",
     "codecs": "Each codec packs 67 million numbers. A time is a multiple of the time that copying them takes.",
 }
+_CAUSES = {
+    ("efficient_adam", "the weights are 0.15 of their way apart"): (
+        "ended at other weights than on the CPU, since its codec draws random numbers on the device"
+    ),
+    ("a sharded site", "rank 0: the process has died"): "died, since gloo cannot gather a DTensor on a GPU",
+}
+"""What is known about cases that fail. Any other failure is quoted."""
 
 
 def page(found: dict[str, Any]) -> str:
@@ -60,7 +70,10 @@ def _summary(rows: list[Row]) -> str:
     )
     for shared in sorted({row["GPUs"] for row in rows if row.get("GPUs", "").startswith("one,")}):
         text += f" Their ranks shared one GPU{shared.removeprefix('one,')}."
-    return text + "".join(f' The case "{row["row"]}" failed with `{row["error"]}`.' for row in failed)
+    for row in failed:
+        cause = _CAUSES.get((row["row"], row["error"]), f"failed with `{row['error']}`")
+        text += f' The case "{row["row"]}" {cause}.'
+    return text
 
 
 def _times(rows: list[Row]) -> list[Row]:

@@ -100,7 +100,19 @@ def _loss_and_setting(runs: list[Result]) -> list[str]:
 
 
 def table() -> tables.Table:
-    """The losses of the reported seeds, with time and memory against the narrow model."""
+    """The losses of the reported seeds, with time and memory against the narrow model.
+
+    Four LLaMA-style blocks train on the bytes of Shakespeare with AdamW, for 800 steps of 512 tokens. The width is that of the
+    dense model before its conversion. All models have at most the weights of CR-Net at ``rank=0.25``, which has about 60 % of
+    the dense model's. So the diagonal has a ``budget=`` and a ``factor_lr=`` here.
+
+    Each model gets the same search, on a seed that is not reported. The factors, or the matrices of dense blocks, get a share
+    of 0.25 of the learning rate, and the rate moves in factors of two until both neighbors are worse. Then half of that rate
+    is tried with a share of 1.
+
+    Time is the processor time of a step. Memory is the peak of weights, gradients, moments and activations. In the rows "in the
+    diagonal's time", the narrow model takes more steps, so that it trains for as long as the diagonal. They have their own search.
+    """
     stored = tables.stored("lowrank_scratch")
     rows = []
     for width in HIDDEN:

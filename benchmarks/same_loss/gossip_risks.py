@@ -94,7 +94,10 @@ def _cell(run: dict[str, Any]) -> str:
 
 
 def table() -> tables.Table:
-    """The stored losses."""
+    """The final validation losses of plain and fast gossip on four machines.
+
+    The learning rate decays to zero, and both methods have the same one. A cell says if the run warned of different data.
+    """
     runs = whole_runs.read(FILE)
     rows = [
         [title, risk.steps, f"{risk.lr:g}", *(_cell(runs[f"{title}: {name}"]) for name in METHODS)]
@@ -114,7 +117,7 @@ def main() -> None:
                 run = train(risk, plan)
                 whole_runs.keep(FILE, {key: run})
                 print(f"{key}: {_cell(run)}", flush=True)
-    tables.write([tables.DOCS / "measurements" / "same_loss.md"])
+    print(table().markdown())
 
 
 if __name__ == "__main__":

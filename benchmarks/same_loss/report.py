@@ -15,6 +15,23 @@ from benchmarks.same_loss.methods import TITLES
 from benchmarks.support.published import SIMULATED, THREE_SEEDS
 
 COMMAND = "python -m benchmarks.same_loss"
+_METHODS = {
+    "many": (
+        "The Llama of the table of modelled times trains on 16 machines. Each time is relative to the best of DDP and"
+        " torch's hooks. A link is named by the steps that sending the model in float32 takes. A round trip of 50 ms "
+        "is a tenth of a step."
+    ),
+    "muon": (
+        "The Llama of the table of modelled times trains on four machines. Torch's Muon trains the matrices of its "
+        "block, and AdamW the rest. The clock gives Muon the computing time of AdamW. Each time is relative to the "
+        "best of DDP and torch's hooks. The link needs four steps to send the model in float32."
+    ),
+    "steps": (
+        "The steps that each setting needs to reach a validation loss, behind the table of modelled times. The page "
+        "with that table describes the models and the tuning."
+    ),
+}
+"""The methods of the tables that have no page."""
 
 
 def times(grid: Grid, corner: str) -> tables.Table:
@@ -57,5 +74,7 @@ def _steps_cell(runs: dict[str, Any] | None) -> str:
 def write() -> None:
     """Store the tables, since their forecasts take too long for each check of the docs, and fill the pages."""
     drawn = {name: asdict(table) for name, table in all_tables().items()}
+    for name, method in _METHODS.items():
+        drawn[name]["method"] = method
     (tables.RESULTS / "same_loss_tables.json").write_text(json.dumps(drawn, indent=1) + "\n")
     tables.write([tables.DOCS / "measurements" / "same_loss.md"])

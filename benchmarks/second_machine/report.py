@@ -111,10 +111,31 @@ def _jobs(unseen: bool) -> Table:
 
 
 def chosen() -> Table:
-    """The jobs on which the defaults were chosen."""
+    """The final validation losses of the jobs on which the defaults were chosen, or that explain where they fall short.
+
+    Each job trains for the same number of steps with the same batch on each rank, so two ranks see twice the samples of one.
+    One machine and DDP have the best of at least three learning rates, a factor of two apart, with a worse one on each side.
+    ``slow_link`` has DDP's learning rate, and the rounds and bits that fit 20 Mbit/s and this processor.
+
+    "Share of DDP's gain" is 0 % at the loss of one machine, and 100 % at that of DDP. Where ``slow_link`` on two ranks ends more
+    than 1 % below DDP, the last column shows one machine with the same outer step. "With plain Nesterov" is
+    ``slow_link(outer=Nesterov(0.7, 0.7))`` at the same learning rate, with its difference from the default rule.
+
+    The jobs start from random weights. One or two ranks run through a Trainer; four and eight are simulated. A tenth of the
+    steps warm up, and a cosine follows. Gradients are clipped at 1. Unless a row says otherwise, the optimizer is AdamW with a
+    weight decay of 0.1 and a beta2 of 0.95. ``benchmarks/second_machine/jobs.py`` has models, batches and steps.
+
+    The GPT learns bytes of Python's standard library, and the images are from CIFAR-10 (Krizhevsky, 2009). The data of the
+    recommender and the regression are generated. The seeds of the regression differ by 15 %, so small differences in that row
+    mean nothing.
+    """
     return _jobs(unseen=False)
 
 
 def unseen() -> Table:
-    """The other jobs."""
+    """The jobs that had no part in choosing the defaults. ``second_machine_chosen`` has the method.
+
+    The word vectors learn Tiny Shakespeare, and the data of the graph network are generated. Longer steps for tables close most
+    of the recommender's gap to DDP, but little of that of the word vectors.
+    """
     return _jobs(unseen=True)

@@ -33,7 +33,7 @@ READMES = [
     LAUNCHERS,
     *(ROOT / name / "README.md" for name in ("recipes", "tests/contracts")),
 ]
-SHOWN = [path for page in PAGES for path, _ in hooks.DOCSTRING.findall(page.read_text())]
+SHOWN = [path for page in PAGES for path, *_ in hooks.DOCSTRING.findall(page.read_text())]
 """The modules with docstrings that are sections of the site."""
 SITE = yaml.safe_load((ROOT / "mkdocs.yml").read_text())
 FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -164,10 +164,24 @@ def test_sources_name_pages_that_exist() -> None:
 
 
 def test_the_manual_can_be_read_whole() -> None:
-    """To make room, move or delete a whole section. Never shorten sentences for it."""
+    """The docstrings of modules count as the pages that show them.
+
+    The entries of single classes and functions, and the help of commands, are looked up and not read, so they do not count.
+    To make room, delete a topic or a repetition. Never shorten sentences for it.
+    """
     assert len(PAGES) + len(list(DOCS.glob("notebooks/*.ipynb"))) <= 65
-    assert sum(len(page.read_text().split()) for page in PAGES) <= 70_000
+    rendered = [hooks.with_docstrings(page.read_text(encoding="utf-8")) for page in PAGES]
+    assert not [text for text in rendered if "<!-- docstring" in text]
+    assert sum(len(text.split()) for text in rendered) <= 85_000
     assert len(list(DOCS.glob("measurements/*.md"))) <= 6
+
+
+def test_a_page_can_show_a_part_of_a_docstring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hooks, "ROOT", tmp_path)
+    (tmp_path / "a.py").write_text('"""Head.\n\nOne\n---\nFirst.\n\nTwo\n---\nSecond."""', encoding="utf-8")
+    assert hooks.with_docstrings("<!-- docstring: a.py until One -->") == "Head.\n\n"
+    assert hooks.with_docstrings("<!-- docstring: a.py from One until Two -->") == "### One\nFirst.\n\n"
+    assert hooks.with_docstrings("<!-- docstring: a.py from Two -->") == "### Two\nSecond."
 
 
 def test_the_changelog_can_be_read_before_an_upgrade() -> None:

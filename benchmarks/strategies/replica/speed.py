@@ -13,11 +13,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-import lightning_dopt as dopt
 from benchmarks import tables
 from benchmarks.strategies.replica import node
 from benchmarks.support import ranks
-from lightning_dopt.engine.forecast import forecast, square_layers
 
 LAYOUTS = {(4, 1): (1, 4), (2, 4): (1,)}
 """For so many servers with so many devices each, the steps that one model takes on the link."""
@@ -86,31 +84,8 @@ def steps() -> tables.Table:
     return tables.Table(columns, rows, _COMMAND, "two CPU cores for all ranks", _SPREAD)
 
 
-def at_scale() -> tables.Table:
-    """The forecast for 64 servers of 8 devices, a billion weights, and 25 Gbit/s for each server."""
-    weights, devices, count, link = 10**9, 8, 18, dopt.Link(25_000)
-    whole = dopt.Gradients(bucket_mb=0)
-    compressed = dopt.Plan([dopt.Sync(what=whole, codec=dopt.ErrorFeedback(dopt.Int8()))])
-    plans = {
-        "DDP, as a ring": dopt.Plan([dopt.Sync(what=whole)]),
-        "gossip, `within=1`": dopt.plans.gossip(),
-        '`"gossip"`': dopt.plans.gossip(order="awc").across_machines(devices),
-        "compressed gradients, `within=1`": compressed,
-        '`"compressed_ddp"`': compressed.across_machines(devices),
-    }
-    rows = []
-    for name, plan in plans.items():
-        nbytes = (
-            forecast(plan, 64 * devices, square_layers(weights, 8192), count, devices=devices).machine_bytes / count
-        )
-        rows.append([name, f"{nbytes / (4 * weights):.2f}", f"{link.transfer(nbytes):.2f}"])
-    columns = ["strategy", "models that leave a server in a step", "seconds on its link"]
-    return tables.Table(columns, rows, _COMMAND, "none, since it is a forecast", "none")
-
-
 def main() -> None:
     methods = sys.argv[1:] or list(METHODS)
-    FILE.with_name("servers_forecast.json").write_text(json.dumps(vars(at_scale()), indent=1) + "\n")
     runs = json.loads(FILE.read_text()) if FILE.exists() else {}
     for (servers, devices), links in LAYOUTS.items():
         for link in links:
