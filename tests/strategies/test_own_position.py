@@ -144,7 +144,8 @@ def test_a_hosted_machine_that_restarts_loses_no_batch(kind, tmp_path):
         machine.trainer(max_epochs=1).fit(module := Reader(kind))
         return module.done, module.seen
 
-    (outcome,) = hosted(script, tmp_path, machines=1, crash_at=6, saves_every=4)
+    # A round after the save would race with the crash, and the run would then have fewer steps left.
+    (outcome,) = hosted(script, tmp_path, machines=1, crash_at=5, saves_every=4)
     done, seen = outcome.result
     assert done == 4
     assert seen == [batch.tolist() for batch in LOADERS[kind](0)][done:]
