@@ -221,7 +221,7 @@ def test_a_trainer_says_what_it_takes_and_resumes_on_that_rung(tmp_path):
     (line,) = lines
     # The latency makes this link slow, so fewer bits would not help.
     assert line == (
-        "slow_link: rounds of 24 steps in 4 bits fit the link and the device at step 44; to pin them give sync_every=24, "
+        "slow_link: rounds of 24 steps in 4 bits fit the link and the device at step 44; to fix them give sync_every=24, "
         "fragments=4, overlap=6, bits=4"
     )
     assert (sync_every, other[2]) == (24, [])

@@ -98,7 +98,7 @@ def notice(engine: Engine, rung: Rung | None = None) -> str:
     parts = []
     if rung is not None:
         options = ", ".join(f"{option}={value}" for option, value in rung.options.items())
-        parts.append(f"{rung} fit the link and the device at step {engine.step}; to pin them give {options}")
+        parts.append(f"{rung} fit the link and the device at step {engine.step}; to fix them give {options}")
     parts.append(engine.traits.steps.notice)
     if engine.plan.fits_codec:
         name = "adaptive_ddp"
