@@ -102,10 +102,11 @@ class Agreement:
             # Flags leave with a message and are read at its apply, so that they have as long to travel.
             return lambda: None
         requests = engine.agreement_requests
+        has_changed = requests is not None and self.changes.trained_changed
         # New layers need mean gradients in this very step. All ranks add them alike, so none has to be asked.
-        if requests is None or (engine.world.leave_out is None and self.changes.has_new_layers):
+        if requests is None or (has_changed and engine.world.leave_out is None and self.changes.has_new_layers):
             return self._noting_missed_step(self._start(Place.BATCH))
-        return self._start_on_request(self.changes.trained_changed, requests)
+        return self._start_on_request(has_changed, requests)
 
     def _noting_missed_step(self, wait: Pending) -> Pending:
         """If the last batch took no step here, tell the ranks that may have taken one, and would wait in it for ever."""
