@@ -32,6 +32,7 @@ from lightning_dopt.sites.pace import Pace
 from lightning_dopt.strategies.hosted import restart
 from lightning_dopt_command.store import stores
 from tests.support.ports import free_port
+from tests.support.virtual_sites import files, records
 
 TIMEOUT = 240
 CRASHED = 99
@@ -156,6 +157,11 @@ def findings(outcome):
     found = re.search(r"self-check (?:passed|saw \d+ dropped changes|warned of ([a-z, ]+)):", outcome.said)
     assert found, "the machine has printed no closing line"
     return set(re.findall(r"\w+", found[1] or ""))
+
+
+def contributors(folder):
+    """Return the names of the machines whose changes the run in a folder has counted."""
+    return {offer["name"] for record in records(files(folder / "objects")) for offer in record["counted"]}
 
 
 def _use_folder_without_threads():

@@ -1,5 +1,6 @@
 """Scripts with the habits that a late machine or a restart runs into, and the one rule for the refusals of a hosted run."""
 
+import os
 import random
 from dataclasses import dataclass, fields
 
@@ -9,17 +10,17 @@ from torch import nn
 from torch.utils import data
 from torchmetrics.classification import BinaryAUROC
 
+from lightning_dopt_command.store import seeds
 from tests.support.drawn_scripts import LR, cosine, rows
-from tests.support.hosted_scripts import hosted
-from tests.support.virtual_sites import files, records
+from tests.support.hosted_scripts import contributors, hosted
 
 EPOCHS, BATCHES = 5, 18
 CHOICES = {
     "mean": ["none", "at the end", "at the end", "at the next start"],
     "gather": ["none", "none", "none", "to log", "in the loss", "from epoch 2", "at the end"],
-    "rate": ["constant", "constant", "by hand"],
+    "rate": ["constant", "constant", "by hand", "decay after the mean", "drawn without a seed"],
     "thaw": ["none", "after the mean", "at one step"],
-    "split": ["same", "same", "other order", "host has all", "guest has more"],
+    "split": ["same", "same", "other order", "host has all", "guest has more", "later export"],
     "metric": ["none", "none", "exact"],
     "sanity_steps": [0, 2],
     "event": ["start together", "join", "join", "host crashes", "guest crashes", "join and crash"],
@@ -50,7 +51,11 @@ class JoiningScript:
         )
 
     def __call__(self, machine):
-        seed_everything(0)
+        if self.rate == "drawn without a seed":  # as a launcher does, which these machines lack
+            os.environ[seeds.VARIABLE] = "7"
+            torch.default_generator.manual_seed(7)
+        else:
+            seed_everything(0)
         module = Module(self)
         trainer = machine.trainer(max_epochs=EPOCHS, num_sanity_val_steps=self.sanity_steps)
         trainer.fit(module, *(data.DataLoader(part, 8) for part in self._parts(machine.number)))
@@ -63,6 +68,8 @@ class JoiningScript:
         train, val = order[: 8 * BATCHES], order[8 * BATCHES :]
         if number and self.split == "host has all":
             train, val = train[:96], train[96:]
+        if number and self.split == "later export":  # it holds out its last rows, which the host does not have
+            return [data.TensorDataset(*rows()[order]), rows(2, len(val))]
         if number and self.split == "guest has more":
             return [rows(1, 3 * len(train)), rows(2, len(val))]
         return [data.TensorDataset(*rows()[part]) for part in (train, val)]
@@ -72,8 +79,12 @@ class JoiningScript:
         has_own_metric = self.metric == "exact" and self.split != "same" and self.sanity_steps > 0
         return self.rate == "by hand" or has_own_metric
 
+    @property
+    def _leaks(self):
+        return self.split in ("other order", "host has all", "later export")
+
     def run(self, folder):
-        """Return the outcomes of the machines, after checking that none has ended but a newcomer that had not contributed."""
+        """Return the outcomes of the machines, after checking that none has ended but a newcomer that would spoil the run."""
         options = {
             "start together": {},
             "join": {"late": self.step},
@@ -85,12 +96,18 @@ class JoiningScript:
         host, *guests = outcomes
         assert host.status == 0, "the host has not finished"
         assert host.result["epochs"] == EPOCHS
-        contributors = {offer["name"] for record in records(files(folder / "objects")) for offer in record["counted"]}
         for guest in guests:
-            if guest.status != 0:
-                assert "RefusalError" in guest.said, "the guest has failed"
-                assert self._may_spoil_the_run, "a healthy newcomer was refused"
-                assert "machine1" not in contributors, "a machine was refused after it had contributed"
+            refusal = guest.said.rpartition("RefusalError")[2]
+            if guest.status == 0:
+                assert not (self._leaks and "of the validation samples" in guest.said), "a known leak has continued"
+                continue
+            assert "RefusalError" in guest.said, "the guest has failed"
+            if self._leaks and "of the validation samples" in refusal:  # only training shows that
+                continue
+            if self.rate == "decay after the mean" and self.mean != "none" and "other learning rates" in refusal:
+                continue
+            assert self._may_spoil_the_run, "a healthy newcomer was refused"
+            assert "machine1" not in contributors(folder), "a machine was refused after it had contributed"
         return outcomes
 
 
@@ -102,6 +119,7 @@ class Module(LightningModule):
         self.head = nn.Linear(8, 1)
         self.auroc = BinaryAUROC() if script.metric == "exact" else None
         self.losses = []
+        self.lr = LR * (0.5 + torch.rand(()).item()) if script.rate == "drawn without a seed" else LR
 
     def on_train_epoch_start(self):
         if self.script.mean == "at the next start" and self.current_epoch:
@@ -139,7 +157,9 @@ class Module(LightningModule):
     def _log_mean(self):
         self.log("epoch_loss", torch.stack(self.losses).mean())
         self.losses.clear()
+        if self.script.rate == "decay after the mean":
+            self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.9
 
     def configure_optimizers(self):
         self.steps = self.trainer.estimated_stepping_batches
-        return torch.optim.SGD(self.parameters(), LR)
+        return torch.optim.SGD(self.parameters(), self.lr)

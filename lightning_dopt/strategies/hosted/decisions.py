@@ -63,6 +63,10 @@ class Decisions:
             for scheduler, position in zip(self._manual(), state["positions"], strict=False):
                 move_to(scheduler, position)
 
+    def sets_learning_rates(self) -> bool:
+        """Return whether :meth:`adopt` gives this machine the run's learning rates, whatever it has missed."""
+        return bool(self._plateaus() or self._manual())
+
     def _plateaus(self) -> list[ReduceLROnPlateau]:
         return [scheduler for scheduler in schedulers_of(self._trainer) if isinstance(scheduler, ReduceLROnPlateau)]
 

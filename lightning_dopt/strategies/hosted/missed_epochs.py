@@ -14,6 +14,7 @@ from lightning_dopt.lightning import EarlyStopping, ProgressBar, rank_zero_warn
 from lightning_dopt.strategies.base.schedules import out_of_order
 from lightning_dopt.strategies.base.step_schedulers import schedulers_of
 from lightning_dopt.strategies.hosted import _private_epochs as private
+from lightning_dopt.strategies.hosted.decisions import Decisions
 from lightning_dopt.strategies.machine.features.self_check import SelfCheck
 from lightning_dopt.strategies.machine.features.whole_model import WholeModel
 from lightning_dopt.strategies.machine.rounds import SiteRounds
@@ -59,10 +60,11 @@ def lacking_batches(trainer: Any, name: str, rounds: SiteRounds) -> ExitStack:
             )
             if model := rounds.feature(WholeModel):
                 model.unfreeze_as_run()
-            if (check := rounds.feature(SelfCheck)) and not has_step_schedule:
+            if (check := rounds.feature(SelfCheck)) and not follows_run:
                 check.failed_hook = f"{type(owner).__name__}.{name}"
 
     has_step_schedule = any(config.interval == "step" for config in trainer.lr_scheduler_configs)
+    follows_run = has_step_schedule or Decisions(trainer).sets_learning_rates()
     patches = ExitStack()
     *callbacks, module = _owners(trainer)
     for callback in callbacks:

@@ -1,4 +1,4 @@
-"""A hook that fails without batches leaves the module as it is, and keeps a newcomer out only if it has missed a decay."""
+"""A hook that fails without batches leaves the module as it is, and keeps a newcomer out only if its learning rates differ."""
 
 import copy
 import pickle
@@ -12,7 +12,7 @@ from lightning.pytorch.callbacks import LambdaCallback
 from torch.optim import lr_scheduler
 
 from lightning_dopt_command.store.log import at
-from tests.support.hosted_scripts import findings, hosted
+from tests.support.hosted_scripts import contributors, findings, hosted
 from tests.support.trainer_tools import Regressor, regression
 
 pytestmark = pytest.mark.slow
@@ -93,6 +93,8 @@ class ByHand(Regressor):
     def training_step(self, batch, batch_idx):
         loss = self.loss(batch)
         self.losses.append(loss.detach())
+        if self.habit in IN_THE_STEP:
+            self.trainer.optimizers[0].param_groups[0]["lr"] = IN_THE_STEP[self.habit](self)
         if not self.automatic_optimization:
             self.optimizers().zero_grad()
             self.manual_backward(loss)
@@ -105,16 +107,28 @@ class ByHand(Regressor):
         self.scheduler.step()
         if self.current_epoch == 0:
             self.net[0].requires_grad_(True)
+            if self.habit == "new group":
+                self.trainer.optimizers[0].add_param_group({"params": self.net[0].parameters()})
 
     def configure_optimizers(self):
-        optimizer = torch.optim.SGD(self.parameters(), 0.05)
+        optimizer = torch.optim.SGD((self.net[1:] if self.habit == "new group" else self).parameters(), 0.05)
+        if self.habit == "rising":
+            self.scheduler = SimpleNamespace(step=int)
+            return [optimizer], [lr_scheduler.LambdaLR(optimizer, lambda epoch: min(4.0 ** (epoch - 3), 1))]
         self.scheduler = SCHEDULERS.get(self.habit, lambda _: SimpleNamespace(step=int))(optimizer)
         return ([optimizer], [self.scheduler]) if self.habit == "manual" else optimizer
 
 
+IN_THE_STEP = {
+    "by the epoch": lambda module: 0.05 * 0.5**module.current_epoch,
+    "by the step": lambda module: 0.05 * 0.99**module.global_step,
+}
 SCHEDULERS = {
     "manual": lambda optimizer: lr_scheduler.ExponentialLR(optimizer, 0.95),
     "later decay": lambda optimizer: lr_scheduler.MultiStepLR(optimizer, [100]),
+    "small decay": lambda optimizer: lr_scheduler.ExponentialLR(optimizer, 0.95),
+    "warm-up": lambda optimizer: lr_scheduler.LinearLR(optimizer, 0.1),
+    "milestone": lambda optimizer: lr_scheduler.MultiStepLR(optimizer, [3]),
 }
 
 
@@ -128,8 +142,8 @@ def with_newcomer(folder, habit, late):
     return hosted(script, folder, late=late, check=False)
 
 
-@pytest.mark.parametrize("late", [18, 26], ids=["as an epoch ends", "within an epoch"])
-@pytest.mark.parametrize("habit", ["thaw", "manual", "later decay"])
+@pytest.mark.parametrize("late", [18, 26, 34], ids=["as an epoch ends", "within an epoch", "before an epoch ends"])
+@pytest.mark.parametrize("habit", ["thaw", "manual", "later decay", "rising", *IN_THE_STEP])
 def test_a_newcomer_that_can_follow_the_run_is_let_in(tmp_path, habit, late):
     host, newcomer = with_newcomer(tmp_path, habit, late)
     assert (host.status, newcomer.status) == (0, 0)
@@ -139,10 +153,25 @@ def test_a_newcomer_that_can_follow_the_run_is_let_in(tmp_path, habit, late):
     assert newcomer.batches[-1].lr == pytest.approx(host.batches[-1].lr)
 
 
+@pytest.mark.parametrize("habit", ["small decay", "warm-up", "new group"])
+def test_a_newcomer_with_other_learning_rates_is_turned_away_before_it_contributes(tmp_path, habit):
+    host, newcomer = with_newcomer(tmp_path, habit, late=26)
+    assert (host.status, newcomer.status) == (0, 1)
+    assert "since ByHand.on_train_epoch_end fails" in newcomer.said.rpartition("RefusalError")[2]
+    assert contributors(tmp_path) == {"machine0"}
+
+
+@pytest.mark.parametrize(("habit", "late"), [("small decay", 18), ("milestone", 26)])
+def test_a_newcomer_is_turned_away_once_its_learning_rates_are_known_to_differ(tmp_path, habit, late):
+    host, newcomer = with_newcomer(tmp_path, habit, late)
+    assert (host.status, newcomer.status) == (0, 1)
+    assert "since ByHand.on_train_epoch_end fails" in newcomer.said.rpartition("RefusalError")[2]
+
+
 def test_a_newcomer_that_has_missed_several_decays_is_turned_away(tmp_path):
     def script(machine):
         machine.trainer(max_epochs=8).fit(WithMean(0.5), regression(64))
 
     host, newcomer = hosted(script, tmp_path, late=68, check=False)
     assert (host.status, newcomer.status) == (0, 1)
-    assert "times the run's learning rate, since WithMean.on_train_epoch_end fails" in newcomer.said
+    assert "other learning rates than the run, since WithMean.on_train_epoch_end fails" in newcomer.said

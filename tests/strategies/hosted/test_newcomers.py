@@ -1,4 +1,4 @@
-"""A hosted run turns away only a newcomer, and only before that has contributed. ``JoiningScript.run`` asserts this rule."""
+"""A hosted run turns away only a newcomer: before it has contributed, or after a leak. ``JoiningScript.run`` asserts this."""
 
 import pytest
 
@@ -31,22 +31,37 @@ def test_a_newcomer_that_would_spoil_the_run_is_turned_away(tmp_path, script, ca
         (JoiningScript(gather="in the loss", event="start together"), "gather"),
         (JoiningScript(gather="from epoch 2", step=4), "gather"),
         (JoiningScript(gather="from epoch 2", event="guest crashes", step=26), "gather"),
-        (JoiningScript(split="other order"), "validation"),
-        (JoiningScript(split="host has all"), "validation"),
     ],
-    ids=[
-        "to log",
-        "in the loss",
-        "gather",
-        "after a restart",
-        "leaks of both",
-        "the host trains on the newcomer's rows",
-    ],
+    ids=["to log", "in the loss", "gather", "after a restart"],
 )
 def test_other_findings_end_no_machine(tmp_path, script, kind):
     for outcome in script.run(tmp_path):
         assert outcome.status == 0
         assert kind in findings(outcome)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        JoiningScript(split="other order"),
+        JoiningScript(split="host has all"),
+        JoiningScript(split="later export"),
+        JoiningScript(split="other order", event="start together"),
+        JoiningScript(split="host has all", event="join and crash", step=4),
+    ],
+    ids=[
+        "leaks of both",
+        "the host trains on the newcomer's rows",
+        "a later export",
+        "start together",
+        "after a restart",
+    ],
+)
+def test_a_leak_ends_the_later_machine_only(tmp_path, script):
+    host, later = script.run(tmp_path)
+    assert "validation" in findings(host)
+    assert later.status == 1
+    assert "of the validation samples" in later.said.rpartition("RefusalError")[2]
 
 
 @pytest.mark.parametrize("mean", ["at the end", "at the next start"])

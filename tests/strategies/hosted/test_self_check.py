@@ -106,7 +106,9 @@ def test_equal_batches_are_found(tmp_path, train, found):
 
 
 @slow
-def test_training_on_another_machines_validation_samples_is_found(tmp_path):
+def test_training_on_another_machines_validation_samples_is_found(tmp_path, monkeypatch):
+    monkeypatch.setenv("DOPT_ALLOW_CHANGES", "1")  # or the later machine would stop
+
     def part(start, stop, number):
         """These are copies, so only their values tell where they are from."""
         listing = torch.randperm(192, generator=torch.Generator().manual_seed(number))

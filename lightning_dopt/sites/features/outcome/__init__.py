@@ -30,8 +30,9 @@ What leaves a machine
 
 A machine stores short hashes of at most 256 validation samples, of 64 training samples, of its first batches and of its last
 ``state_dict``, and hashes of the positions that it has read in its last epochs. It also stores its first and its last training
-loss. The hashes of samples depend on a random key of the run. Whoever can read the run has that key, and can test a guess of a
-sample against them. A machine with ``DifferentialPrivacy`` hashes no batches.
+loss, and after a leak the hashes of the others' validation samples that it trains on. The hashes of samples depend on a random
+key of the run. Whoever can read the run has that key, and can test a guess of a sample against them. A machine with
+``DifferentialPrivacy`` hashes no batches.
 
 Limits
 ------

@@ -10,7 +10,7 @@ from dataclasses import replace
 from itertools import count
 
 from lightning_dopt.sites.features.outcome.observations import Observations, Report
-from lightning_dopt.sites.features.outcome.verdict import Judge, Verdict
+from lightning_dopt.sites.features.outcome.verdict import Judge, Verdict, came_before, leak_between
 from lightning_dopt.sites.joining import RunEntry
 from lightning_dopt_command.store.client import Client, now
 from lightning_dopt_command.store.log import CHECKS
@@ -20,6 +20,8 @@ SECONDS, BUCKET_SECONDS, LONGEST_PAUSE = 1.0, 30.0, 300.0
 """Seconds between two exchanges at first. The pause grows with the length of the run, and with its machines."""
 LAST_WAIT = 15.0
 """Seconds for which a machine that has finished waits for the last reports of the others."""
+_TURNED_AWAY = "turned away"
+"""Stands for the data of a machine that leaves after a leak. They end no further machine, and count as new at its next start."""
 _KEY = re.compile(r"(\d+)/[0-9a-f]{8}-\d+")
 
 
@@ -28,11 +30,19 @@ class CheckExchange:
 
     Args:
         entry: This machine's entry into the run.
+        allows_leak: Whether the user lets this machine continue after a leak.
     """
 
     _exchanging: asyncio.Future[None] | None = None
+    leak = ""
+    """The line that ends this machine, if it has brought a leak to the machines that came before it."""
+    _is_first = False
+    _present: Collection[int] = ()
+    _before: Report | None = None
+    """The last report of an earlier start."""
 
-    def __init__(self, entry: RunEntry) -> None:
+    def __init__(self, entry: RunEntry, allows_leak: bool) -> None:
+        self._allows_leak = allows_leak
         self.own = Observations(Report(entry.options.name))
         """The thread that trains replaces it as a whole."""
         self.found: dict[str, str] = {}
@@ -54,8 +64,10 @@ class CheckExchange:
         """The figures so far."""
         return self._judge.verdict
 
-    async def start(self) -> None:
-        """Begin to exchange in the background."""
+    async def start(self, is_first: bool, present: Collection[int]) -> None:
+        """Begin to exchange in the background. ``present`` has the numbers of the machines that this start has found."""
+        self._is_first = is_first
+        self._present = present
         self._exchanging = asyncio.ensure_future(self._keep_exchanging())
 
     async def _keep_exchanging(self) -> None:
@@ -100,10 +112,12 @@ class CheckExchange:
     async def _read(self, names: list[str]) -> None:
         for name in sorted(names):
             number = int(name.partition("/")[0])
-            if name in self._known or number == self._entry.number:
+            if name in self._known or name.startswith(f"{self._entry.number}/{self._entry.token}"):
                 continue
             report = Report.parse(await self._client.read(f"{CHECKS}/{name}") or b"")
-            if report is not None:
+            if number == self._entry.number:
+                self._before = report
+            elif report is not None:
                 self._others[number] = report
         self._known = set(names)
 
@@ -115,13 +129,33 @@ class CheckExchange:
                 self._warned.add(kind)
                 self._entry.client.warn(line)
 
+    def _since(self) -> int:
+        """Return :attr:`Report.since`, which a restart with the same data keeps."""
+        before, own = self._before, self.own.report
+        if before is None or not before.data:
+            return -1 if self._is_first else own.since
+        return before.since if before.data == own.data else own.since
+
+    def _brought_leak(self, own: Report) -> str:
+        """Return the line about a leak between this machine and one that came before it."""
+        number = self._entry.number
+        earlier = came_before(number, {**self._others, number: own})
+        if self._is_first:  # only the start that changes its data can be at fault, and only towards those that it finds
+            earlier = earlier.intersection(self._present if own.since == self.own.report.since else ())
+        lines = (leak_between(own, self._others[n]) or leak_between(self._others[n], own) for n in sorted(earlier))
+        return next(filter(None, lines), "")
+
     async def _write(self, names: list[str]) -> None:
-        report = replace(self.own.report, findings=dict(self.verdict.findings))
+        findings = dict(self.verdict.findings)
+        report = replace(self.own.report, findings=findings, leaked=self._judge.leaked, since=self._since())
+        if leak := self.leak or ("" if self._allows_leak else self._brought_leak(report)):
+            report = replace(report, data=_TURNED_AWAY, validation=frozenset(), leaked=frozenset())
         if report == self._written:
             return
         folder = f"{self._entry.number}/"
         await self._client.write(f"{CHECKS}/{folder}{self._entry.token}-{next(self._numbers):010}", report.encode())
         self._written = report
+        self.leak = leak  # only now, since the end of this machine would cancel the write
         await self._client.delete([f"{CHECKS}/{name}" for name in names if name.startswith(folder)])
 
     async def close(self) -> None:

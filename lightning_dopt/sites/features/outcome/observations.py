@@ -54,11 +54,17 @@ class Report:
     """Its training losses at the start and at the end of the run; 0 unless it has seen both."""
     dropped: int = 0
     """Its changes that the model lacks."""
+    leaked: frozenset[int] = frozenset()
+    """The hashes of other machines' validation samples that it trains on, if those are enough for a finding."""
+    data: str = ""
+    """A name of its training data."""
+    since: int = -1
+    """The step from which it has been in the run with these data; -1 for the run's first machine."""
 
     def encode(self) -> bytes:
         """Return the content of its object in the store."""
         read = {epoch: sorted(samples) for epoch, samples in sorted(self.read.items())[-SHARED_EPOCHS:]}
-        hashes = {"training": sorted(self.training), "validation": sorted(self.validation)}
+        hashes = {name: sorted(value) for name, value in vars(self).items() if isinstance(value, frozenset)}
         return to_json({**vars(self), "read": read, **hashes})
 
     @classmethod
@@ -79,6 +85,9 @@ class Report:
                 findings={kind: _printable(line) for kind, line in given["findings"].items()},
                 first_loss=float(given.get("first_loss", 0.0)),
                 last_loss=float(given.get("last_loss", 0.0)),
+                leaked=_numbers(given.get("leaked", ())),
+                data=str(given.get("data", "")),
+                since=int(given.get("since", -1)),
             )
         except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
             return None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import mean
 
 from lightning_dopt.sites.features.outcome.observations import (
@@ -91,6 +91,8 @@ class Judge:
         self._number = number
         self._coverage: dict[int, float] = {}
         """By epoch. Reports have only their last epochs."""
+        self.leaked: frozenset[int] = frozenset()
+        """See :attr:`Report.leaked`."""
 
     def judge(self, own: Observations, others: Mapping[int, Report]) -> None:
         """Take the newest observations of this machine, and the reports of the others by their numbers."""
@@ -171,14 +173,10 @@ class Judge:
         # Data with few possible values repeat by themselves.
         usual = len(mine.validation & own.trained) / max(len(mine.validation), 1)
         leaked = foreign & own.trained
-        if len(leaked) >= FEWEST_LEAKED and len(leaked) / len(foreign) > LEAK + 2 * usual:
-            share = len(leaked) / len(other.validation)
-            self.verdict.leaked = max(self.verdict.leaked, share)
-            self._find(
-                "validation",
-                f"machine {mine.name} trains on {share:.0%} of the validation samples of machine {other.name}, so the metrics "
-                f"look too good; {SAME_SPLIT}",
-            )
+        if _is_leak(leaked, foreign, usual):
+            self.leaked |= leaked
+            self.verdict.leaked = max(self.verdict.leaked, len(leaked) / len(other.validation))
+            self._find("validation", leak_between(replace(mine, leaked=leaked), other))
 
     def _judge_losses(self, reports: Sequence[Report]) -> None:
         """Find data that the others have outvoted. With Adam a machine pulls no harder if its own loss is high."""
@@ -217,6 +215,33 @@ class Judge:
                 f"machines {own.name} and {min(differing.values())} end with different values of {names}: the script has "
                 f"computed them on each machine separately; {LOCKSTEP}",
             )
+
+
+def _is_leak(leaked: frozenset[int], foreign: frozenset[int], usual: float = 0.0) -> bool:
+    return len(leaked) >= FEWEST_LEAKED and len(leaked) / len(foreign) > LEAK + 2 * usual
+
+
+def leak_between(trains: Report, validates: Report) -> str:
+    """Return the line that says that one machine trains on the validation samples of another; empty if it does not."""
+    foreign = validates.validation - trains.validation
+    leaked = trains.leaked & foreign
+    if not _is_leak(leaked, foreign):
+        return ""
+    return (
+        f"machine {trains.name} trains on {len(leaked) / len(validates.validation):.0%} of the validation samples of machine "
+        f"{validates.name}, so the metrics look too good; {SAME_SPLIT}"
+    )
+
+
+def came_before(number: int, reports: Mapping[int, Report]) -> set[int]:
+    """Return the machines that had their data in the run before this one. Those with the same data count as one."""
+
+    def arrival(own: Report) -> tuple[int, int]:
+        alike = (n for n, other in reports.items() if (other.data, other.validation) == (own.data, own.validation))
+        return min((reports[n].since, n) for n in alike)
+
+    last = arrival(reports[number])
+    return {other for other, report in reports.items() if arrival(report) < last}
 
 
 def _differs(own: str, other: str) -> bool:

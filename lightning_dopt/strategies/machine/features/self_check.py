@@ -1,6 +1,7 @@
 """Observe what a machine of a hosted run trains on and ends with, for :mod:`lightning_dopt.sites.features.outcome`.
 
-A finding turns away only a newcomer, and only before its first sync. No other machine is ended, so later findings are warnings.
+A finding turns away a newcomer before its first sync, and later findings are warnings. Two faults may show only in training,
+and end the machine that has brought them even then: a leak of validation samples, and other learning rates after a failed hook.
 """
 
 from __future__ import annotations
@@ -23,13 +24,15 @@ from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.processes import launcher
 from lightning_dopt.sites.features.outcome.exchange import CheckExchange
 from lightning_dopt.sites.features.outcome.observations import OF_THE_RUN, SHARED_SAMPLES, EpochRead
+from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.machine.batches import BatchSums
 from lightning_dopt.strategies.machine.datasets import keyed_hash
 from lightning_dopt.strategies.machine.features.base import Feature
 from lightning_dopt.strategies.machine.loaders import TrainingData
-from lightning_dopt.strategies.machine.rates import scheduled_share
+from lightning_dopt.strategies.machine.rates import EpochRates, plain_rates
 from lightning_dopt.strategies.machine.samples import TRAINED, VALIDATED
 from lightning_dopt.strategies.machine.tensors import is_plain, whole
+from lightning_dopt_command.store.calendar import Calendar
 
 if TYPE_CHECKING:
     from lightning_dopt.strategies.machine.rounds import SiteRounds
@@ -43,13 +46,13 @@ LOSSES = 8
 """The number of batches over which the first and the last loss are averaged."""
 
 
-_HIGHER_RATE = 1.5
-"""A learning rate above this multiple of the run's has missed a decay."""
-
-
 def _lowest(parts: Iterable[Tensor], count: int) -> Tensor:
     distinct: Tensor = torch.unique(torch.cat([torch.zeros(0, dtype=torch.int64, device="cpu"), *parts]))
     return distinct[:count].clone()
+
+
+def _allows_changes() -> bool:
+    return bool(os.environ.get(launcher.ALLOW_CHANGES))
 
 
 def find(rounds: SiteRounds, kind: str, line: str) -> None:
@@ -72,7 +75,8 @@ class SelfCheck(Feature):
     fault = ""
     """Why the run would train something else than its script means, once this machine takes part."""
     failed_hook = ""
-    """A hook whose rest was left out since the last sync. It may have lowered the learning rate."""
+    """A hook whose rest was left out. It may have changed the learning rates."""
+    at_site: EpochRates
     is_newcomer = False
     """Whether this machine comes after another one, and has never sent a change. The same on all ranks."""
 
@@ -88,24 +92,40 @@ class SelfCheck(Feature):
         self._first_losses: list[float] = []
         self._last_losses: deque[float] = deque(maxlen=LOSSES)
         self._has_seen_start = False
+        self._came_new = False
+        self._other_rates = ""
+        """The line that turns away a newcomer with other learning rates than the run."""
+        self.at_site = EpochRates()
         if rounds.leader.leads:
-            self.exchange = CheckExchange(rounds.entry)
+            self.exchange = CheckExchange(rounds.entry, _allows_changes())
 
     @override
     def joined(self) -> None:
         self._has_seen_start = self.rounds.loop.step == 0
         if self.exchange is not None:
-            self._leader.run_alone(self.exchange.start())
+            site = self.rounds.site
+            present = {offer.number for offer in site.head.offers}
+            self._report(data=self.rounds.loaders.name, since=site.step)
+            self._leader.run_alone(self.exchange.start(self._is_first(), present))
         self.is_newcomer = bool(self._leader.tell(self._leader.leads and self._comes_new())[0])
+        self._came_new = self.is_newcomer
+
+    @property
+    def _calendar(self) -> Calendar | None:
+        site = self.rounds.site
+        return site.head.calendar or site.member.calendar_after(site.head)
+
+    def _is_first(self) -> bool:
+        member = self.rounds.site.member
+        return member.hosts or (self._calendar is not None and member.number == self._calendar.first)
 
     def _comes_new(self) -> bool:
         """Ask the calendar, which remembers a machine across restarts. One that has only begun the run has sent nothing yet."""
-        site = self.rounds.site
-        calendar = site.head.calendar or site.member.calendar_after(site.head)
-        if calendar is None or site.member.hosts or site.member.number == calendar.first:
+        if self._calendar is None or self._is_first():
             return False
-        own = calendar.readers.get(site.member.number)
-        return own is None or own.seen <= site.member.start
+        member = self.rounds.site.member
+        own = self._calendar.readers.get(member.number)
+        return own is None or own.seen <= member.start
 
     def _observe(self, **values: Any) -> None:
         assert self.exchange is not None
@@ -118,30 +138,39 @@ class SelfCheck(Feature):
     @override
     def before_sync(self) -> None:
         """Turn away a newcomer with a fault, before its steps reach the run."""
-        hook, self.failed_hook = self.failed_hook, ""
-        if hook and self.exchange is not None:
-            self._compare_rates(hook)
+        if self.failed_hook and self.exchange is not None:
+            self._compare_rates()
         if self.is_newcomer:
             self.is_newcomer = False
             self.rounds.run(self._admit)
 
-    def _compare_rates(self, hook: str) -> None:
-        of_run = max((offer.rate for offer in self.rounds.site.head.counted), default=0.0)
-        tensors = self.rounds.tensors
-        # Weights that were unfrozen since those offers count as 0 in them.
-        later = {id(weight) for name, weight in tensors.named_parameters().items() if name not in tensors.parameters}
-        own = scheduled_share(self.rounds.loop.optimizers, without=later)
-        if 0 < _HIGHER_RATE * of_run < own:
-            find(
-                self.rounds,
-                "schedule",
-                f"this machine has {own / of_run:.2g} times the run's learning rate, since {hook} fails for the epochs that it "
-                "has missed; let that hook handle an epoch without batches",
-            )
+    def _compare_rates(self) -> None:
+        # A further newcomer would take these rates for the run's.
+        self.at_site.is_told = not self._came_new
+        differ_at_once = self.is_newcomer and self.at_site.differ_at_first_sync(self.rounds.loop.optimizers)
+        if not (differ_at_once or self.at_site.differ()):
+            return
+        line = (
+            f"machine {self.rounds.options.name} has other learning rates than the run, since {self.failed_hook} fails "
+            "for the epochs that it has missed; let that hook handle an epoch without batches"
+        )
+        find(self.rounds, "schedule", line)
+        if self._came_new and not _allows_changes():
+            self._other_rates = line
 
     async def _admit(self) -> None:
-        if self.fault and not os.environ.get(launcher.ALLOW_CHANGES):
-            raise RefusalError(f"{self.fault}. To join all the same, add --allow_changes before the --")
+        self.follow("" if _allows_changes() else self.fault)
+
+    @override
+    def for_ranks(self) -> str:
+        """Return why this machine must not continue, unless the user has allowed it."""
+        assert self.exchange is not None
+        return "" if self.rounds.site.ended else self.exchange.leak or self._other_rates
+
+    @override
+    def follow(self, data: str) -> None:
+        if data:
+            raise RefusalError(f"{data}. To join all the same, add --allow_changes before the --")
 
     # ------------------------------------------------------------------ samples
 
@@ -212,10 +241,12 @@ class SelfCheck(Feature):
 
     @override
     def before_step(self) -> None:
-        """Note the learning rate. One that is a tensor would have to be read from its device."""
-        rates = [group.get("lr") for optimizer in self.rounds.loop.optimizers[:1] for group in optimizer.param_groups]
-        self._last_rate = max((rate for rate in rates if isinstance(rate, float | int)), default=0.0)
+        """Note the learning rates."""
+        loop = self.rounds.loop
+        self._last_rate = max(plain_rates(loop.optimizers[:1]), default=0.0)
         self._highest_rate = max(self._highest_rate, self._last_rate)
+        if isinstance(loop, TrainerLoop):
+            self.at_site.note(loop.trainer.current_epoch, loop.step, loop.optimizers)
 
     @override
     def finished(self) -> None:
@@ -240,7 +271,7 @@ class SelfCheck(Feature):
             if text and state.get(name) == text:
                 state[name] = text + OF_THE_RUN
 
-        async def compare() -> None:
+        async def compare() -> str:
             assert self.exchange is not None
             head = self.rounds.site.head
             awaited = set()
@@ -256,8 +287,9 @@ class SelfCheck(Feature):
                     self._report(first_loss=fmean(self._first_losses), last_loss=fmean(self._last_losses))
                 awaited = {offer.number for offer in head.on_time.values()} - {self.rounds.site.member.number}
             await self.exchange.finish(awaited)
+            return self.exchange.leak
 
-        self.rounds.run(compare)
+        self.follow(self.rounds.run(compare))
 
     @override
     def close(self, was_interrupted: bool) -> None:
