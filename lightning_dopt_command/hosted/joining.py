@@ -67,12 +67,10 @@ async def join(place: places.RunPlace, folder: Folder, launcher: Launcher) -> in
         return await launcher.train(place)
     async with launcher.connected(place) as uplink:
         while True:
-            checked = asyncio.ensure_future(_enter(place, uplink, folder, launcher))
-            stopped = asyncio.ensure_future(launcher.stopped.wait())
-            await asyncio.wait([checked, stopped], return_when=asyncio.FIRST_COMPLETED)
-            if not checked.done():
-                checked.cancel()
-                return launcher.signal_status
+            with client.running(_enter(place, uplink, folder, launcher), launcher.stopped.wait()) as (checked, stopped):
+                await asyncio.wait([checked, stopped], return_when=asyncio.FIRST_COMPLETED)
+                if not checked.done():
+                    return launcher.signal_status
             status = await _train(place, folder, launcher, is_reached=checked.result())
             # A command that has begun without the host may learn only later that its name is taken.
             if launcher.stopped.is_set() or not launcher.has_taken_name:

@@ -53,9 +53,8 @@ class Uplink:
 
     async def run(self) -> None:
         """Keep the connection until this is cancelled."""
-        dialer = Dialer(self._invitation, self._proxy, self._launch, Resolver())
         pause = _FIRST_PAUSE
-        try:
+        async with Dialer(self._invitation, self._proxy, self._launch, Resolver()) as dialer:
             while True:
                 with suppress(*FAILURES, ValueError):
                     await self._connect(dialer)
@@ -63,8 +62,6 @@ class Uplink:
                 pause = _FIRST_PAUSE if self.is_connected else min(2 * pause, _LONGEST_PAUSE)
                 self.is_connected = False
                 await asyncio.sleep(pause)
-        finally:
-            await dialer.close()
 
     async def _connect(self, dialer: Dialer) -> None:
         query = {"name": self.name, "launch": self._launch}

@@ -20,7 +20,7 @@ from lightning_dopt_command.errors import RefusalError, as_refusal
 from lightning_dopt_command.store.host import wire
 from lightning_dopt_command.store.host.invitation import Invitation
 from lightning_dopt_command.store.host.resolver import Resolver
-from lightning_dopt_command.store.stores import RefusedError, RewoundError
+from lightning_dopt_command.store.stores import Closing, RefusedError, RewoundError
 from lightning_dopt_command.system import terminal
 
 POOL_SECONDS = 30.0
@@ -117,7 +117,7 @@ class _Connector(aiohttp.TCPConnector):
         return connection
 
 
-class Dialer:
+class Dialer(Closing):
     """A pool of connections to a host.
 
     Args:
@@ -158,6 +158,7 @@ class Dialer:
                 transport.abort()
         self.connector.checked.clear()
 
+    @override
     async def close(self) -> None:
         """Drop all connections, and take no more requests."""
         self.abort()
