@@ -178,3 +178,42 @@ def test_at_a_bucket_the_address_gives_the_seed_and_no_command_starts_twice(mach
     remove_stored_seed()
     assert trained(machines, bucket, "d", 8, warns=True) == [of_run]
     assert first_draw(bucket, "d") == OF_EARLIER_RELEASES
+
+
+SPLITS = """
+import sys
+from torch.utils.data import DataLoader, TensorDataset, random_split
+from tests.support.drawn_scripts import rows
+from tests.support.trainer_tools import Regressor, trainer
+
+class Model(Regressor):
+    def loss(self, batch):
+        return super().loss(batch[:2])
+
+parts = random_split(rows(), [144, 48])
+if sys.argv[2] == "copies":
+    parts = [TensorDataset(*rows()[part.indices]) for part in parts]
+loaders = [DataLoader(part, 16) for part in parts]
+trainer("slow_link", 1, max_steps=int(sys.argv[1]), limit_val_batches=1.0).fit(Model(), *loaders)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("parts", ["subsets", "copies"])
+def test_a_split_by_another_seed_than_that_of_a_bucket_is_refused_once(machines, parts):
+    def join(folder, steps):
+        command = ["--", sys.executable, "-c", SPLITS, steps, parts]
+        return machines.start("join", bucket, "--dir", folder, *command, variables={"PYTHONPATH": str(ROOT)})
+
+    bucket = Path("run").absolute().as_uri()
+    assert join("a", 18).status(300) == 0
+    # As if the run had begun at another address, or under an earlier release.
+    Path("run").rename("moved")
+    bucket = Path("moved").absolute().as_uri()
+    newcomer = join("b", 45)
+    assert newcomer.status(300) == 1
+    assert "began with another seed" in newcomer.said
+    assert "let them split equally ordered data with one seed" in newcomer.said.rpartition("began with")[2]
+    again = join("b", 72)
+    assert again.status(300) == 0, again.said
+    assert "began with another seed" not in again.said

@@ -20,7 +20,7 @@ CHOICES = {
     "gather": ["none", "none", "none", "to log", "in the loss", "from epoch 2", "at the end"],
     "rate": ["constant", "constant", "by hand", "decay after the mean", "drawn without a seed"],
     "thaw": ["none", "after the mean", "at one step"],
-    "split": ["same", "same", "other order", "host has all", "guest has more", "later export"],
+    "split": ["same", "same", "same", "same", "other order", "host has all", "guest has more", "later export"],
     "metric": ["none", "none", "exact"],
     "sanity_steps": [0, 2],
     "event": ["start together", "join", "join", "host crashes", "guest crashes", "join and crash"],
