@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 from lightning_dopt.checkpoints.format import migrated
-from lightning_dopt.export.adapters import TRAINING
 from lightning_dopt.pretrained.config_file import read_config
 
 RECIPE = "lightning_dopt.recipe"
@@ -22,12 +21,10 @@ MARK = "other_division"
 FILE = "other_division.json"
 """The file with the mark in an export."""
 BY_COUNT = "began_by_count"
-"""Whether a model may have been trained on all but a number of rows, as in private runs and in those of 0.9.0 or earlier.
+"""Whether a model for images may have been trained on all but a number of them, as in runs of 0.9.0 or earlier.
 
 It is an entry in the state of a data module, in a card, in the facts of a hosted run, and in an export. Older ones lack it.
 """
-RULE_FILE = "lightning_dopt.json"
-"""The file with that entry in an export."""
 FORMAT_OF_TIMM = "lightning_dopt.format"
 """The entry with the format in the configuration of an export for timm."""
 NOTE = "the model may have been trained on data that is now held out, so its validation and test scores may be too good"
@@ -64,23 +61,9 @@ def of_export(name: str) -> Mark:
     return mark
 
 
-def began_by_count(name: str) -> bool:
-    """Check for a local export of ours whose run has held out a number of rows, as all did that do not state their rule."""
-    folder = Path(name.removeprefix("local-dir:")).expanduser()
-    if (folder / RULE_FILE).is_file():
-        return bool(json.loads((folder / RULE_FILE).read_bytes())[BY_COUNT])
-    if (folder / TRAINING).is_file():
-        return True
-    files = (folder / file for file in ("README.md", "model_card.md", "config.json"))
-    return any(file.is_file() and b"lightning_dopt" in file.read_bytes() for file in files)
-
-
 def write(about: Mapping[str, Any], folder: Path) -> None:
-    """Write the rule and the mark of a model into its export, if it has them."""
-    card = about.get("card", {})
-    if BY_COUNT in card:
-        (folder / RULE_FILE).write_text(json.dumps({BY_COUNT: card[BY_COUNT]}) + "\n", encoding="utf-8")
-    mark = card.get(MARK)
+    """Write the mark of a model into its export, if it has one."""
+    mark = about.get("card", {}).get(MARK)
     if mark is not None:
         content = json.dumps({"note": NOTE, "training_sets": mark}, indent=2)
         (folder / FILE).write_text(content + "\n", encoding="utf-8")

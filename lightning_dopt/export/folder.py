@@ -34,7 +34,7 @@ _BEHIND = "lightning_dopt.behind"
 
 _OF_A_MODEL = re.compile(
     r"(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)(\.index\.json)?|(adapter_|generation_)?config\.json"
-    r"|low_rank\.(json|safetensors)|lightning_dopt\.json"
+    r"|low_rank\.(json|safetensors)"
     r"|extra_state\.pt|chat_template\.jinja|tokenizer\.(json|model)|(added_tokens|special_tokens_map|adapter_training)\.json"
     r"|other_division\.json|additional_chat_templates|chat_template\.json|(tokenizer|(video_)?(pre)?processor)_config\.json"
 )

@@ -181,6 +181,7 @@ def _timm(state: State, about: Mapping[str, Any], folder: Path) -> str:
         # timm refuses other keys in pretrained_cfg.
         **({"bits": about["bits"]} if "bits" in about else {}),
         division.FORMAT_OF_TIMM: FORMAT,
+        division.BY_COUNT: about.get("card", {}).get(division.BY_COUNT, True),
     }
     (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
     if not in_checkpoints.can_merge(converted):

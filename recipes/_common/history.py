@@ -32,7 +32,6 @@ from .wording import listed, warn
 METRIC = "may_have_seen_held_out"
 """Is logged as 1 with the scores of a model that has the mark of :mod:`lightning_dopt.export.division`."""
 FRACTION = "--data.val_fraction"
-BY_COUNT = division.BY_COUNT
 
 
 class History:
@@ -42,15 +41,12 @@ class History:
         self.mark: division.Mark = None
         self.rows_have_changed = False
         """Whether this fit resumes on other rows, until training starts."""
-        self.export_is_by_count = False
-        """Whether the model begins as the export of a run that has held out a number of rows."""
         self._is_of_run = False
         self._has_warned = False
 
     def start_from(self, name: str) -> None:
-        """Take the mark and the rule of a model, if it is a local export."""
+        """Take the mark of a model, if it is a local export."""
         self.mark = division.of_export(name)
-        self.export_is_by_count = division.began_by_count(name)
 
     def join(self, mark: division.Mark) -> None:
         """Take the mark of a hosted run. A machine's own checkpoint cannot remove it."""
@@ -121,15 +117,11 @@ class DividedData(LightningDataModule):
     A row is held out if its own hash lies within the lowest ``val_fraction`` of all possible hashes, so no machine trains on
     a row that another one scores. Only a run without other data makes exceptions: for a class or a split that would be empty,
     and for a prompt with several answers.
-
-    A private run, and one of 0.9.0 or earlier, has held out a number of rows, and has trained on all others. Its model, and
-    any that is trained from it, is scored on the rows that both rules hold out.
     """
 
     allow_missing_shards = False
     path: str
     val_fraction: float
-    seed: int
 
     def __init__(self) -> None:
         super().__init__()
@@ -139,8 +131,6 @@ class DividedData(LightningDataModule):
         """After the ``setup`` of a test: ``test``, ``val``, or ``all`` for files that are tested as a whole."""
         self._is_alone = True
         """Whether no other rank or machine may have other data."""
-        self._began_by_count = False
-        """Whether this run, or that of the model it began with, has held out a number of rows."""
         self._rule: dict[str, Any] = {}
         """The run's values of :meth:`_own_rule`."""
         self._missing: list[str] = []
@@ -155,10 +145,6 @@ class DividedData(LightningDataModule):
 
     def _of_rule(self, option: str) -> Any:
         return (self._rule or self._own_rule())[option]
-
-    def _score_by_count(self) -> None:
-        """Leave the rows out of validation that a run by count has trained on. Collective."""
-        raise NotImplementedError
 
     def _refuse_missing(self, missing: Mapping[str, Sequence[str]], uses: Iterable[str]) -> None:
         """Stop if shards for these uses are missing, unless other machines may have them."""
@@ -193,44 +179,28 @@ class DividedData(LightningDataModule):
         """Agree with the other ranks on what is held out, and read the facts of a hosted run. Collective."""
         trainer: Any = self.trainer
         self.facts_of_run = None
-        here = os.path.abspath(self.path), self._own_rule(), self._history.export_is_by_count
-        paths, rules, by_count = zip(*gather(trainer, here), strict=True)
+        paths, rules = zip(*gather(trainer, (os.path.abspath(self.path), self._own_rule())), strict=True)
         has_others = trainer is not None and (trainer.num_nodes > 1 or has_unseen_replicas(trainer))
         self._is_alone = not has_others and len(set(paths)) == 1
         self._rule = max(rules, key=itemgetter(FRACTION))
-        self._began_by_count |= any(by_count)
         if stage != "fit" or trainer is None or trainer.datamodule is not self:
             return
-        self._began_by_count = any(by_count)
         # A subclass may keep the entry out of its facts, and its new runs would then count as those of other rules.
         if division.RECIPE in self.shared_facts():
             self.facts_of_run = trainer.strategy.stored_facts()
         if self.facts_of_run is not None:
             self._history.join(division.of_hosted_run(self.facts_of_run))
-            of_recipe = self.facts_of_run.get(division.RECIPE, {})
-            self._began_by_count = FRACTION not in self.facts_of_run or BY_COUNT in of_recipe
             self._rule = {option: self.facts_of_run.get(option, own) for option, own in self._rule.items()}
         if self._rule != self._own_rule():
             shown = listed(f"{option} {value}" for option, value in self._rule.items())
             warn(f"all machines hold out by the same rule, so this one uses the run's {shown}")
-
-    def _load_rule(self, state_dict: Mapping[str, Any]) -> None:
-        """Take from a checkpoint how its run began. Collective."""
-        if state_dict.get(BY_COUNT, True):
-            self._began_by_count = True
-            self._score_by_count()
-
-    def rule_for_export(self) -> dict[str, bool]:
-        """Return how the run began, so that a test of its export scores no row that it has trained on."""
-        return {BY_COUNT: self._began_by_count}
 
     def shared_facts(self) -> dict[str, Any]:
         """Return the mark and the rule for a new hosted run. A machine that joins repeats the run's entries."""
         if self.trainer is None or not has_other_machines(self.trainer):
             return {}
         if self.facts_of_run is None:
-            began = {BY_COUNT: True} if self._began_by_count else {}
-            return {division.RECIPE: {"format": FORMAT, division.MARK: self._history.mark, **began}, **self._rule}
+            return {division.RECIPE: {"format": FORMAT, division.MARK: self._history.mark}, **self._rule}
         own = self.facts_of_run.items()
         return {name: value for name, value in own if name.startswith("lightning_dopt.") or name in self._rule}
 

@@ -7,9 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import timm
+from huggingface_hub import hf_hub_download
 from torch import nn
 
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.export.division import BY_COUNT
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.pretrained.config_file import read_config
 
@@ -47,6 +49,21 @@ def source_config(name: str) -> dict[str, Any]:
         return {}
     settings, _, arguments = timm.models.load_model_config_from_hf(place)
     return {"pretrained_cfg": settings, "model_args": arguments, "label_names": settings.get("label_names")}
+
+
+def began_by_count(name: str) -> bool:
+    """Check for an export of ours that may have been trained on all but a number of images. Older ones do not say so."""
+    source, _, place = name.partition(":")
+    if not place:
+        return False
+    try:
+        if source != "local-dir":
+            repository, _, revision = place.partition("@")
+            place = str(Path(hf_hub_download(repository, "config.json", revision=revision or None)).parent)
+        config = read_config(place)
+    except (OSError, ValueError):  # timm reports the cause
+        return True
+    return bool(config.get(BY_COUNT, any(key.startswith("lightning_dopt.") for key in config)))
 
 
 def head_of(model: Any) -> nn.Module:

@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader
 
 from lightning_dopt.data import PartitionSampler
 from lightning_dopt.errors import RefusalError
+from lightning_dopt.export.division import BY_COUNT, RECIPE
 from lightning_dopt.files.terminal import printable
 from lightning_dopt.strategies import PipelineStrategy
 from lightning_dopt.tools import check_float, check_int
@@ -41,7 +42,7 @@ from .._common.data_sharing import (
 from .._common.data_weights import DataWeights, id_of_file
 from .._common.errors import InputError
 from .._common.given_classes import spelled
-from .._common.history import BY_COUNT, FRACTION, DividedData
+from .._common.history import FRACTION, DividedData
 from .._common.labels import as_declared, common_order, label_name
 from .._common.loading import default_workers, start_method
 from .._common.splits import NO_TEST_SPLIT, split_of
@@ -149,6 +150,8 @@ class PictureFolder(DividedData):
         self.allow_missing_shards = allow_missing_shards
         self._wanted = Wanted(config, split, val_split)
         self._is_packed = False
+        self._began_by_count = False
+        """Whether this run, or that of the model it began with, has held out a number of images."""
         self.labels, self.split_by = labels, split_by
         self.columns = columns and [str(column) for column in columns]
         self.has_given_classes = classes is not None
@@ -195,13 +198,20 @@ class PictureFolder(DividedData):
             rank_zero_info(printable(line))
         build_network(self.trainer, self, stage)
 
-    def _config_of_model(self) -> dict[str, Any]:
-        name = str(getattr(self.trainer and self.trainer.lightning_module, "name", ""))
-        return network.source_config(name) if name.startswith("local-dir:") else {}
+    def _look_at_run(self, stage: str) -> None:
+        """Also find out whether the model began by count. A hosted run knows that better than a newcomer."""
+        super()._look_at_run(stage)
+        module: Any = self.trainer and self.trainer.lightning_module
+        own = getattr(module, "pretrained", False) and network.began_by_count(getattr(module, "name", ""))
+        self._began_by_count = any(gather(self.trainer, own)) or (self._began_by_count and stage != "fit")
+        if (facts := self.facts_of_run) is not None:
+            self._began_by_count = FRACTION not in facts or BY_COUNT in facts.get(RECIPE, {})
 
     def _classes_of_model(self) -> list[str]:
         module = self.trainer and self.trainer.lightning_module
-        return list(getattr(module, "label_names", None) or self._config_of_model().get("label_names") or ())
+        name = str(getattr(module, "name", ""))
+        config = network.source_config(name) if name.startswith("local-dir:") else {}
+        return list(getattr(module, "label_names", None) or config.get("label_names") or ())
 
     def _find(self, stage: str) -> Folder:
         folder, fingerprints = on_every_rank(self.trainer, lambda: self._read(stage))
@@ -354,7 +364,7 @@ class PictureFolder(DividedData):
         return trained
 
     def _score_by_count(self) -> None:
-        """See :class:`DividedData`."""
+        """Leave the images out of validation that a run by count has trained on. Collective."""
         for use in ["val", "test"] if self.tested_split == "val" else ["val"]:
             if self._drawn is not None:
                 images, draws, scored = self._drawn
@@ -364,7 +374,14 @@ class PictureFolder(DividedData):
 
     def shared_facts(self) -> dict[str, Any]:
         """Return what all sites must agree on, by the option that sets it."""
-        return super().shared_facts() | {"--data.classes": self.classes, "--data.channels": self.channels}
+        facts = super().shared_facts()
+        if facts and self.facts_of_run is None and self._began_by_count:
+            facts[RECIPE][BY_COUNT] = True
+        return facts | {"--data.classes": self.classes, "--data.channels": self.channels}
+
+    def rule_for_export(self) -> dict[str, bool]:
+        """Return how the run began, so that a test of its export scores no image that it has trained on."""
+        return {BY_COUNT: self._began_by_count}
 
     # ------------------------------------------------------------------ reports
 
@@ -523,7 +540,9 @@ class PictureFolder(DividedData):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Refuse to continue a run with other images. After an update, additions or an allowed change, the epoch begins again."""
         trainer: Any = self.trainer
-        self._load_rule(state_dict)
+        if state_dict.get(BY_COUNT, True):
+            self._began_by_count = True
+            self._score_by_count()
         if trainer.state.fn != "fit":
             return
         now = self._options()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from unittest import mock
 
@@ -10,12 +11,14 @@ import torch
 
 from lightning_dopt import SiteStrategy
 from lightning_dopt.callbacks import DifferentialPrivacy
-from lightning_dopt.export import KEY, division, export_checkpoint
-from recipes._common.history import BY_COUNT, DividedData
+from lightning_dopt.export import KEY, export_checkpoint
+from lightning_dopt.export.division import BY_COUNT
+from recipes._common.data_sharing import PAD
+from recipes._common.history import DividedData
 from recipes.last_checkpoint import LastCheckpoint
 from recipes.llm.classify import LabeledTexts, TextClassifier
 from recipes.llm.finetune import CausalLM, TextData
-from recipes.vision import holdout
+from recipes.vision import holdout, network
 from recipes.vision.finetune import Finetune
 from recipes.vision.pictures import PictureFolder
 from tests.support.classified_text import save_bert
@@ -80,9 +83,9 @@ def test_no_machine_trains_on_a_row_that_another_one_scores(kind: str) -> None:
 def test_max_val_limits_only_what_is_scored(kind: str) -> None:
     few = data_of(kind, "set", range(200, 400), max_val=3)
     (train, val), (same, more) = divided(few, True), divided(data_of(kind, "set", range(200, 400)), True)
-    assert (train, len(val), len(train | more)) == (same, 3, 200)
+    assert (train, len(val), len(more)) == (same, 3, min(200 - len(train), 20))
     assert val < more
-    assert f"held out but not scored: {len(more) - 3} example(s)" in str(few._account)
+    assert f"held out but not scored: {200 - len(train) - 3} example(s)" in str(few._account)
 
 
 @pytest.mark.parametrize("kind", ["chats", "images"])
@@ -163,18 +166,16 @@ def test_a_run_that_began_by_count_never_scores_what_it_has_trained_on(kind: str
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["texts", "images"])
-def test_an_export_of_a_run_that_counted_is_tested_on_what_it_has_held_out(kind: str) -> None:
-    save_bert()
-    numbers = range(120, 200) if kind == "images" else range(280, 360)  # more than a fifth lies below the threshold
+def test_an_export_of_a_run_that_counted_images_is_tested_on_what_it_has_held_out() -> None:
+    numbers = range(120, 200)  # more than a fifth lies below the threshold
 
     def tested(checkpoint: str) -> int:
         export_checkpoint(checkpoint, "model", overwrite=True)
-        data = data_of(kind, "set", numbers, val_fraction=0.2)
-        trainer("auto", 1).test(Finetune("local-dir:model") if kind == "images" else TextClassifier("model"), data)
-        return len(data.splits["test"] if kind == "images" else data.test)
+        data = data_of("images", "set", numbers, val_fraction=0.2)
+        trainer("auto", 1).test(Finetune("local-dir:model"), data)
+        return len(data.splits["test"])
 
-    data = data_of(kind, "set", numbers, val_fraction=0.2)
+    data = data_of("images", "set", numbers, val_fraction=0.2)
     fit(data, 1)
     by_threshold = len(rows_of(data)[1])
     assert tested("run/last.ckpt") == by_threshold
@@ -196,11 +197,12 @@ def test_a_fit_from_an_export_that_counted_scores_none_of_its_training_rows(kind
     with (
         mock.patch.object(TextData, "_by_threshold", TextData._by_count),
         mock.patch.object(holdout, "by_threshold", lambda *given, keeps_classes: holdout.by_count(*given)),
-        mock.patch.object(DividedData, "rule_for_export", return_value={}),
+        mock.patch.object(PictureFolder, "rule_for_export", return_value={}),
     ):
         fit(data, 1)
     before, _ = rows_of(data)
     export_checkpoint("run/last.ckpt", "old")
+    write("old/README.md", "# My model")
 
     def scored(name: str, machine: str) -> set:
         data = data_of(kind, "set", numbers, val_fraction=0.2)
@@ -213,9 +215,11 @@ def test_a_fit_from_an_export_that_counted_scores_none_of_its_training_rows(kind
     assert val
     assert val.isdisjoint(before)
     export_checkpoint("hosted" if is_hosted else "a/last.ckpt", "new")
-    assert division.began_by_count("new")
-    if is_hosted:  # the run knows what a newcomer's copy no longer says
-        Path("old/README.md").unlink()
+    if kind == "images":
+        assert network.began_by_count("local-dir:new")
+        config = json.loads(Path("old/config.json").read_bytes())
+        if is_hosted:  # the run knows what a newcomer's copy no longer says
+            write("old/config.json", json.dumps(config | {BY_COUNT: False}))
     assert scored("old" if is_hosted else "new", "bb") == val
 
 
@@ -233,7 +237,8 @@ def test_a_private_model_is_tested_only_on_what_its_run_has_held_out() -> None:
         trainer("auto", 1).test(CausalLM(name, samples=0, **options), data, ckpt_path=checkpoint)
         return set(data.test.examples.digests[data.test.indices].tolist())
 
-    assert not tested(llama).isdisjoint(train)
+    assert not val.isdisjoint(tested(llama))
+    assert tested(llama).isdisjoint(train)
     assert tested("model") == tested(llama, "run/last.ckpt", lora=1) == val
 
 
@@ -245,14 +250,41 @@ def test_an_export_leaves_a_file_of_the_user_with_held_out_rows_alone() -> None:
     for overwrite in (False, True):
         export_checkpoint("run/last.ckpt", "model", overwrite=overwrite)
     assert Path("model/held_out.json").read_text() == "[]"
-    assert not TextClassifier("model").history.export_is_by_count
 
 
-def test_an_adapter_without_a_rule_has_counted_whatever_its_readme_says() -> None:
-    write("model/README.md", "# My model")
-    assert not division.began_by_count("model")
-    write("model/adapter_training.json", "{}")
-    assert division.began_by_count("model")
+@pytest.mark.parametrize("is_alone", [True, False])
+@pytest.mark.parametrize("kind", ["chats", "answers", "texts"])
+def test_no_run_scores_a_text_that_a_run_by_count_trains_on(kind: str, is_alone: bool) -> None:
+    for start in range(0, 400, 80):
+        numbers = range(start, start + 80)
+        with mock.patch.object(TextData, "_by_threshold", TextData._by_count):
+            before, _ = divided(data_of(kind, "set", numbers, val_fraction=0.2), True)
+        _, val = divided(data_of(kind, "set", numbers, val_fraction=0.2), is_alone)
+        assert val
+        assert val.isdisjoint(before)
+
+
+@pytest.mark.slow
+def test_a_private_run_scores_no_row_that_another_run_trains_on() -> None:
+    llama = save_model(Path("llama"))
+    write("set/a.jsonl", [{"prompt": f"Say {k}.", "completion": f"{k}"} for k in range(600, 700)])
+    before, _ = rows_of(finetune(llama, "set", max_steps=1).trainer.datamodule)
+    callbacks = [DifferentialPrivacy(at_once=1)]
+    data = finetune(llama, "set", "slow_link", model={"lora": 1}, callbacks=callbacks, max_steps=1).trainer.datamodule
+    read = [index for index in data.val_dataloader().sampler if index != PAD]
+    scored = set(data.val.examples.digests[data.val.indices[read]].tolist())
+    assert (len(data.train), len(data.val)) == (90, 10)  # other ranks are told these
+    assert scored == rows_of(data)[1] - before != rows_of(data)[1]
+
+
+@pytest.mark.parametrize(
+    ("entries", "has_counted"), [({}, False), ({"lightning_dopt.format": 9}, True), ({BY_COUNT: False}, False)]
+)
+def test_the_configuration_of_a_timm_model_tells_its_rule_also_on_the_hub(entries: dict, has_counted: bool) -> None:
+    write("model/config.json", json.dumps(entries))
+    write("model/README.md", "# My model" if has_counted else "For lightning_dopt")
+    with mock.patch.object(network, "hf_hub_download", return_value="model/config.json"):
+        assert network.began_by_count("local-dir:model") == network.began_by_count("hf-hub:me/model") == has_counted
 
 
 @pytest.mark.slow

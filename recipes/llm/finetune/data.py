@@ -27,7 +27,7 @@ from ..._common.data_sets import hub
 from ..._common.data_sets.choice import Wanted
 from ..._common.data_sharing import PAD, Shares, can_compare, gather, on_every_rank
 from ..._common.errors import InputError
-from ..._common.history import BY_COUNT, FRACTION
+from ..._common.history import FRACTION
 from ..._common.resuming import allows_changes, another_run, compare
 from ..._common.splits import NO_TEST_SPLIT, split_of
 from ..._common.survey import Marks
@@ -44,6 +44,8 @@ EXAMPLE = Path(__file__).with_name("chats.jsonl")
 """Model-written chats about this package."""
 Choice = Callable[[Examples, Tensor], tuple[Tensor, Tensor]]
 """Takes examples and the digests that may be scored. Marks those that are not trained on, and those that are scored."""
+_MOST_SCORED = "counted_max_val"
+"""The entry of the state with the first ``max_val`` of a run. Checkpoints of 0.9.0 or earlier lack it."""
 
 
 class TextData(TextReader):
@@ -129,7 +131,7 @@ class TextData(TextReader):
         self.has_chats = False
         """After ``setup``: whether any rank has chats."""
         self._counted_max_val = self.max_val
-        """The option of a run that began by count."""
+        """The run's first ``max_val``. A run by count has trained on all further examples."""
         self._own_val = True
         """Whether validation has its own rows, so that none were held out."""
         super().__init__(paths, val_path, test_path, Wanted(config, split, val_split), split_by, columns, encoding)
@@ -145,7 +147,6 @@ class TextData(TextReader):
         callbacks: list[Any] = self.trainer.callbacks  # type: ignore[attr-defined]
         privacy = next((callback for callback in callbacks if isinstance(callback, DifferentialPrivacy)), None)
         self.private = privacy is not None
-        self._began_by_count |= self.private
         if stage == "test":
             self._setup_test(module.tokenization)
             return
@@ -174,8 +175,6 @@ class TextData(TextReader):
         self.examples_of_all = self._shares.total
         """The number of distinct training examples on all ranks."""
         self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
-        if self._began_by_count:
-            self._score_by_count()
         self._shares.training()  # refuses too little data
         self._compare_ranks()
 
@@ -194,8 +193,6 @@ class TextData(TextReader):
         self.test = on_every_rank(self.trainer, lambda: self._read_test(model))
         self._refuse_missing_on_all_nodes()
         self._test_shares = Shares(self.trainer, self.test.fingerprint, len(self.test))
-        if self._began_by_count:
-            self._score_by_count()
 
     def _read_test(self, model: Tokenization) -> Split:
         paths = self._paths if self.test_path is None else files.as_list(self.test_path)
@@ -301,7 +298,7 @@ class TextData(TextReader):
                 "data, or set --data.val_fraction 0 or a smaller --data.context"
             )
         if unscored := int((held_out & ~scored).sum()):
-            advice = "a lower --data.val_fraction trains on more, and a higher --data.max_val scores more"
+            advice = "--data.val_fraction and --data.max_val limit the score; a lower fraction trains on more"
             self._account.note("held out but not scored", [f"{unscored:,} example(s) ({advice})"])
         copies = Copies(examples)
         if self.private:
@@ -323,18 +320,23 @@ class TextData(TextReader):
         return self._split(examples, _indices(~held_out)), self._split(examples, _indices(scored))
 
     def _by_threshold(self, examples: Examples, candidates: Tensor) -> tuple[Tensor, Tensor]:
-        """Hold out by each example's own hash, and score the lowest; see :class:`DividedData`."""
+        """Hold out by each example's own hash; see :class:`DividedData`.
+
+        Private runs, and those of 0.9.0 or earlier, train on all but a number of examples. Nothing tells their exports from
+        other models, so only examples that both rules hold out are scored.
+        """
         fraction = self._of_rule(FRACTION)
         limit = int(fraction * 2**64) - 2**63  # digests have a sign
         below = examples.digests < limit
         count = max(len(candidates[candidates < limit].unique()), math.ceil(fraction))
         chosen = self._lowest_hashes(examples, candidates, min(count, self.max_val))
+        counted, _ = self._by_count(examples, candidates)
         if not self._is_alone:
-            return below | chosen, below & chosen
+            return below | chosen, below & chosen & counted
         # No other machine scores the rest, so a prompt that is trained on keeps all of its answers.
         below &= ~torch.isin(examples.prompts, examples.prompts[~below])
         held_out = self._without_needed(examples, chosen if (below | chosen).all() else below | chosen)
-        return held_out, chosen & held_out
+        return held_out, chosen & held_out & counted
 
     def _by_count(self, examples: Examples, candidates: Tensor) -> tuple[Tensor, Tensor]:
         count = min(math.ceil(self.val_fraction * len(candidates.unique())), self._counted_max_val)
@@ -350,21 +352,12 @@ class TextData(TextReader):
         """Return the held-out examples that training can do without."""
         return held_out
 
-    def _unseen_by_count(self, val: Split) -> Split:
-        if self._own_val or self.private:
-            return val
-        _, counted = self._hold_out(val.examples, self._by_count, [])
-        return self._split(val.examples, val.indices[torch.isin(val.indices, counted.indices)])
-
-    @override
-    def _score_by_count(self) -> None:
-        if self.trainer is not None and self.trainer.state.fn == "test":
-            self.test = self._unseen_by_count(self.test)
-            self._test_shares = Shares(self.trainer, self.test.fingerprint, len(self.test))
-            return
-        self.val = self._unseen_by_count(self.val)
-        self._declare()
-        self._val_shares = Shares(self.trainer, self.val.fingerprint, len(self.val))
+    def _as_at_first(self, split: Split) -> tuple[Split, Shares]:
+        """Keep the examples that the run's first ``max_val`` has scored. Collective."""
+        if not (self._own_val or self.private):
+            _, counted = self._hold_out(split.examples, self._by_count, [])
+            split = self._split(split.examples, split.indices[torch.isin(split.indices, counted.indices)])
+        return split, Shares(self.trainer, split.fingerprint, len(split))
 
     # ------------------------------------------------------------------ reports
 
@@ -462,6 +455,10 @@ class TextData(TextReader):
 
     def _each_once(self, split: Split, shares: Shares) -> DataLoader:
         indices = shares.validation().indices
+        if self.private and not self._own_val:
+            # The model may begin as that of a run by threshold. Its rows are masked, since their number is private.
+            held_out, _ = self._by_threshold(split.examples, split.examples.digests)
+            indices = indices.where(torch.isin(indices, _indices(held_out[split.indices])), PAD)
         filling = torch.full((self._in_full_batches(len(indices)) - len(indices),), PAD)
         return self._loader(split, PartitionSampler(torch.cat([indices, filling]), shuffle=False))
 
@@ -485,8 +482,7 @@ class TextData(TextReader):
         options = {"context": self.row_length, "batch_size": self.batch_size, "seed": self.seed}
         if self.packing:
             options["packing"] = True
-        began = {BY_COUNT: self._began_by_count, "counted_max_val": self._counted_max_val}
-        return {"options": options, "fingerprints": self._fingerprints, **began}
+        return {"options": options, "fingerprints": self._fingerprints, _MOST_SCORED: self._counted_max_val}
 
     @override
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -498,8 +494,14 @@ class TextData(TextReader):
         trainer = self.trainer
         if trainer is None or trainer.state.fn == "predict":
             return
-        self._counted_max_val = state_dict.get("counted_max_val", self.max_val)
-        self._load_rule(state_dict)
+        self._counted_max_val = state_dict.get(_MOST_SCORED, self.max_val)
+        if any(gather(trainer, self._counted_max_val < self.max_val)):
+            warn(f"the run began with --data.max_val {self._counted_max_val}, and scores no more examples than that")
+            if trainer.state.fn == "test":
+                self.test, self._test_shares = self._as_at_first(self.test)
+            else:
+                self.val, self._val_shares = self._as_at_first(self.val)
+                self._declare()
         if trainer.state.fn != "fit":
             return
         then, now = ({"packing": False} | state["options"] for state in (state_dict, self.state_dict()))
@@ -509,12 +511,13 @@ class TextData(TextReader):
         before = set(stored.values())
         if not changed and (not can_compare(trainer) or before == self.training_sets()):
             return
-        are_same_files = BY_COUNT not in state_dict and before == set(gather(trainer, self._fingerprint_by_count()))
+        is_older = _MOST_SCORED not in state_dict
+        are_same_files = is_older and before == set(gather(trainer, self._fingerprint_by_count()))
         # The user can restore changed files, but not the package's example chats.
         if not (are_same_files or state_dict.get("other_rules") or self._paths == [str(EXAMPLE)]):
             # An update may have read the same files differently, which only the user can tell.
             module: Any = trainer.lightning_module
-            can_continue = BY_COUNT not in state_dict and not module.resume.is_finished
+            can_continue = is_older and not module.resume.is_finished
             if not changed:
                 self._require_same_sets(before, "examples")
             elif not (can_continue and allows_changes(trainer)):
