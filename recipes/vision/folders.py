@@ -152,8 +152,8 @@ class Rules(NamedTuple):
         return self.labels if self.level is None else None
 
 
-def scan(root: Path, rules: Rules, account: Account | None = None, known: Sequence[str] | None = None) -> Folder:
-    """List the images of a folder. With the ``known`` classes, look into another folder that holds all images.
+def scan(root: Path, rules: Rules, account: Account | None = None) -> Folder:
+    """List the images of a folder.
 
     Raises:
         ValueError: no such folder, no image with a class, or a table that cannot be used.
@@ -168,9 +168,6 @@ def scan(root: Path, rules: Rules, account: Account | None = None, known: Sequen
     others = {file: name for name, file in files.items() if not is_image(file.suffix)}
     folder = Folder(account or Account())
     places = places_of(folder, root, names, others, rules)
-    if known is not None and not folder.tables and len({label for _, label in places} - {None}) == 1:
-        folder = Folder(folder.account)
-        places = places_of(folder, root, names, others, rules, layouts.depth_of_root([names], known))
     uses = folder.account.uses({split for split, label in places if label is not None})
     for name, (split, label) in zip(names, places, strict=True):
         if label is None:

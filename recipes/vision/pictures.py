@@ -319,8 +319,7 @@ class PictureFolder(DividedData):
             found.classes = {}
         rules = folders.Rules(self.labels, self.columns, self._given or (), self.ignore_labels)
         if not self._is_packed:
-            known = self._given or self._stored if self._is_alone else None  # a site may have a single class
-            return folders.scan(Path(path).expanduser(), rules, account, known)
+            return folders.scan(Path(path).expanduser(), rules, account)
         if self.weights is not None:
             raise InputError(f"--data.weights={self.weights}: is for folders of image files, and {path} has shards")
         options = shard_index.Options(self.columns, self.check, True, rules.table is not None, split_by)

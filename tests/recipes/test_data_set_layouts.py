@@ -153,13 +153,6 @@ def test_the_card_names_configurations_and_splits() -> None:
     assert numbers("set/full/a.tar") == [[0, 1], []]
 
 
-def test_a_card_above_the_parent_folder_is_not_read() -> None:
-    write("outer/inner/a.tar outer/inner/b.tar")
-    Path("set/README.md").write_bytes(hub.card({"default": {"train": "**/b.tar", "validation": "**/a.tar"}}))
-    assert numbers("set/outer") == [[2, 3], [0, 1]]
-    assert numbers("set/outer/inner") == [[0, 1, 2, 3], []]
-
-
 def test_the_info_of_timm_names_splits_and_shards() -> None:
     write("a-0.tar a-1.tar b-0.tar")
     splits = {"train": {"filenames": "a-{0..2}.tar"}, "validation": {"filenames": ["b-0.tar"]}}

@@ -14,7 +14,6 @@ from lightning_dopt.files import read_text
 from recipes.llm.classify import LabeledTexts
 from recipes.llm.finetune import TextData
 from recipes.llm.inputs import PromptInputs
-from recipes.vision.pictures import PictureFolder
 from tests.support.layouts import MODEL, advised, image, images, sizes, texts, write
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -29,15 +28,6 @@ def _in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def photos(root: str = "data/photos") -> None:
     for k, label in enumerate(LABELS):
         write(f"{root}/{label}/{k}.png", image(k))
-
-
-def test_a_folder_around_the_classes_needs_no_option() -> None:
-    photos("unpacked/My Pets")
-    assert images("unpacked")["train"] == list(enumerate(LABELS))
-    assert {label for _, label in images("unpacked", classes=["My Pets", "Wild"])["train"]} == {"My Pets"}
-    site = PictureFolder("unpacked")
-    site._is_alone = False
-    assert site._read("fit")[0].labels() == {"My Pets"}
 
 
 def records(path: str, kind: type[TextData] = TextData, **options) -> list:

@@ -123,8 +123,8 @@ def test_splits_come_from_folders_or_from_the_hashes(tmp_path: Path) -> None:
     [
         ({}, {}, "no such folder"),
         ({".": 2}, {}, r"no images in subfolders.*2 file\(s\) outside"),
-        ({"pets/a": 2, "pets/.": 4}, {}, "only one class, 'pets'.*or name .*pets$"),
-        ({"set/train/a": 2, "set/val/a": 2, "set/.": 4}, {}, "'set' holds the classes"),
+        ({"pets/a": 2, "pets/b": 2}, {}, "only one class, 'pets'.*or name .*pets$"),
+        ({"set/train/a": 2, "set/val/a": 2}, {}, "'set' holds the classes"),
         ({"val/a": 1, "val/b": 1}, {}, "no images for training"),
         ({"a": 2, "b": 2}, {"classes": ["a", "c"]}, "does not list 'b'"),
     ],

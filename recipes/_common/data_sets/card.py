@@ -171,7 +171,7 @@ class Card:
 
 
 def of_local(root: Path, names: Sequence[str], config: str | None, is_whole: bool) -> Card:
-    """Return the card for files below a root. For a pattern or a subfolder, one that lists them all may lie in the parent.
+    """Return the card for files below a root. For a pattern or a subfolder, one that lists them all may lie further up.
 
     Args:
         root: The folder that the names start from.
@@ -183,7 +183,7 @@ def of_local(root: Path, names: Sequence[str], config: str | None, is_whole: boo
         return Card(names, texts, config)
     card = Card(names, {}, config)
     root = Path(os.path.abspath(root))
-    for top in (root, root.parent):
+    for top in (root, *root.parents[:2]):
         if not (texts := _texts_in(top)):
             continue
         within = {(root / name).relative_to(top).as_posix(): name for name in card.names}
