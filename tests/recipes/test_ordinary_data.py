@@ -283,6 +283,37 @@ def test_ids_addresses_repetitions_and_remarks_need_no_decision() -> None:
     assert len(records("a.jsonl")) == 40
 
 
+@pytest.mark.parametrize(
+    "more",
+    [
+        lambda k: {"context": ["web", "app"][k % 2], "paragraph": str(k), "document": f"manual_{k}.pdf"},
+        lambda k: {"label_description": f"The customer asks when shop number {k} opens its doors."},
+        lambda k: {"tokens": ["When", "is", "shop", str(k), "open", "?"]},
+        lambda k: {"parse": f"(ROOT (WRB When) (VBZ is) (NP (NN shop) (CD {k})) (JJ open))"},
+    ],
+)
+def test_names_in_the_place_of_a_passage_and_annotated_copies_need_no_decision(more) -> None:
+    write("a.jsonl", [{"question": f"When is shop {k} open?", "answer": "A", **more(k)} for k in range(40)])
+    assert len(records("a.jsonl")) == 40
+
+
+@pytest.mark.parametrize(
+    "more", [lambda k: {"passage": f"At {k % 3} or so."}, lambda k: {"choices": [str(k), str(k + 1)]}]
+)
+def test_short_passages_and_choices_need_a_decision(more) -> None:
+    write("a.jsonl", [{"question": f"When is the shop at {k} open?", "answer": "A", **more(k)} for k in range(40)])
+    with pytest.raises(ValueError, match=r"40 row.s. have an unused text"):
+        records("a.jsonl")
+
+
+def test_advice_never_drops_the_second_text_of_a_pair() -> None:
+    rows = [{"sentence1": f"a{k}", "sentence2": f"b{k}", "label": label} for k, label in enumerate(LABELS)]
+    write("a.jsonl", [row | {"note": f"It was late on day {k}."} for k, row in enumerate(rows)])
+    with pytest.raises(ValueError, match="leave it out") as refusal:
+        LabeledTexts("a.jsonl", val_fraction=0.0)._read(MODEL)
+    assert "pairs with it" not in str(refusal.value)
+
+
 def test_numbers_that_are_longer_than_a_text_are_not_followed_as_inputs() -> None:
     numbers = {f"e{k}": "0.123456789" for k in range(50)}
     write("a.csv", [{"text": f"t{k}", "label": label, **numbers} for k, label in enumerate(LABELS)])

@@ -123,7 +123,9 @@ class LabeledColumns(Columns):
 
     def advice_to_join(self, used: list[str], more: list[str]) -> str:
         """See :class:`Columns`. A row has at most two texts."""
-        return f"to classify pairs with it, pass {option('columns', [used[0], more[0], used[-1]])}"
+        if len(used) > 2:
+            return ""
+        return f"to classify pairs with it, pass {option('columns', [used[0], more[0], used[-1]])}; "
 
     def describe(self, file: Path) -> None:
         """Take the names of numbered classes."""

@@ -75,7 +75,7 @@ _ASKS_AGAIN = (
     "have a question after their prompt; if the answers are whole chats, pass only their column in --data.columns"
 )
 _PASSAGES = ("context", "contexts", "passage", "passages", "paragraph", "article", "document", "choices", "options")
-"""A prompt may depend on these, however short they are."""
+"""A prompt may depend on a text or a list in these, however short it is."""
 _WORDS = re.compile(r"[^\W\d_]\W*\s|[^\0-\u0dff]")
 """Is found in a text, also in a script without spaces, but not in an id, a date or an address."""
 _LONGEST_NAME = 60
@@ -135,12 +135,16 @@ class Columns:
         long = [name for name, cell in cells.items() if _is_long(cell, length)] if may_have_text else []
         for name in dict.fromkeys([*long, *filter(cells.__contains__, (*_PASSAGES, *self._unused))]):
             key, text = normalized(name), _joined(cells[name])
-            if key in used or key in self._no_inputs or "rejected" in key or is_empty(text):
+            if key in used or key in self._no_inputs or "rejected" in key or key.startswith("label_") or is_empty(text):
                 continue
             column = self._unused.get(name) or self._unused.setdefault(name, _Unused(used))
             column.rows += 1
-            is_text = isinstance(text, str) and (key in _PASSAGES or (len(text) > length and column.is_free(text)))
-            column.texts += is_text and inputs[0] not in text and text not in inputs[0]
+            if not isinstance(text, str) or inputs[0] in text or text in inputs[0]:
+                continue
+            if key in _PASSAGES:
+                column.texts += isinstance(cells[name], list) or bool(_WORDS.search(text))
+            elif len(text) > length and column.is_free(text):
+                column.texts += not _is_annotated_copy(text, inputs[0])
 
     def all_doubts(self) -> dict[str, int]:
         """Return the :attr:`doubts`, with the unused columns that mostly may be inputs. A few remarks and a constant are none."""
@@ -150,12 +154,12 @@ class Columns:
         if not found:
             return dict(self.doubts)
         count, used = self._unused[found[0]].texts, self._unused[found[0]].used
-        advice = f"{self.advice_to_join(used, found)}; to leave it out, pass {option('columns', used)}"
+        advice = f"{self.advice_to_join(used, found)}to leave it out, pass {option('columns', used)}"
         return {f"{_UNUSED_TEXT} {listed(map(repr, found))}; {advice}": count, **self.doubts}
 
     def advice_to_join(self, used: list[str], more: list[str]) -> str:
-        """Say how further columns become inputs."""
-        return f"to add it to the prompt, pass {option('columns', [*used[:-1], *more, used[-1]])}"
+        """Return the first part of the advice, which says how further columns become inputs."""
+        return f"to add it to the prompt, pass {option('columns', [*used[:-1], *more, used[-1]])}; "
 
     def _with_contexts(self, chosen: Sequence[str], names: Iterable[str]) -> list[str]:
         """Return the value of ``--data.columns`` that gives the same prompts as the usual names do."""
@@ -353,6 +357,12 @@ class _Cells:
 def _is_long(cell: Any, length: int) -> bool:
     """Check for a list, or for words with more characters than ``length``."""
     return type(cell) is list or (type(cell) is str and len(cell) > length and bool(_WORDS.search(cell)))
+
+
+def _is_annotated_copy(text: str, of: str) -> bool:
+    """Check for all words of an input in their order, as in its tokens or its parse tree."""
+    words, own = iter(re.findall(r"\w+", text.lower())), re.findall(r"\w+", of.lower())
+    return len(own) > 2 and all(word in words for word in own)
 
 
 def _following(prompt: str) -> list[str]:
