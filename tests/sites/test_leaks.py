@@ -38,7 +38,7 @@ class Run:
         exchange.own = Observations(report, trained=trained, validates=True, has_validated=True)
 
         async def start():
-            await exchange.start(is_first, set(self._machines))
+            await exchange.start(is_first)
             await exchange.close()
 
         asyncio.run(start())

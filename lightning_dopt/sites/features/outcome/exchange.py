@@ -37,7 +37,8 @@ class CheckExchange:
     leak = ""
     """The line that ends this machine, if it has brought a leak to the machines that came before it."""
     _is_first = False
-    _present: Collection[int] = ()
+    _at_start: set[str] | None = None
+    """The names of the reports that this start has found."""
     _before: Report | None = None
     """The last report of an earlier start."""
 
@@ -64,10 +65,9 @@ class CheckExchange:
         """The figures so far."""
         return self._judge.verdict
 
-    async def start(self, is_first: bool, present: Collection[int]) -> None:
-        """Begin to exchange in the background. ``present`` has the numbers of the machines that this start has found."""
+    async def start(self, is_first: bool) -> None:
+        """Begin to exchange in the background."""
         self._is_first = is_first
-        self._present = present
         self._exchanging = asyncio.ensure_future(self._keep_exchanging())
 
     async def _keep_exchanging(self) -> None:
@@ -120,6 +120,14 @@ class CheckExchange:
             elif report is not None:
                 self._others[number] = report
         self._known = set(names)
+        if self._at_start is None:
+            self._at_start = self._known
+
+    def _running(self) -> set[int]:
+        """Return the machines that ran before this start, and have reported since. Each does so after a new finding."""
+        at_start = self._at_start or set()
+        starts = {name.rpartition("-")[0] for name in at_start}
+        return {int(name.partition("/")[0]) for name in self._known - at_start if name.rpartition("-")[0] in starts}
 
     def _update(self) -> None:
         own = replace(self.own, report=replace(self.own.report, findings=self.found.copy()))
@@ -140,8 +148,8 @@ class CheckExchange:
         """Return the line about a leak between this machine and one that came before it."""
         number = self._entry.number
         earlier = came_before(number, {**self._others, number: own})
-        if self._is_first:  # only the start that changes its data can be at fault, and only towards those that it finds
-            earlier = earlier.intersection(self._present if own.since == self.own.report.since else ())
+        if self._is_first:  # only the start that changes its data can be at fault, and only towards those that run
+            earlier = earlier.intersection(self._running() if own.since == self.own.report.since else ())
         lines = (leak_between(own, self._others[n]) or leak_between(self._others[n], own) for n in sorted(earlier))
         return next(filter(None, lines), "")
 

@@ -88,6 +88,7 @@ class SelfCheck(Feature):
         self._has_first_samples = False
         self._of_the_run: dict[str, str] = {}
         self._has_validated = False
+        self._first_validated: tuple[int, frozenset[int]] | None = None
         self._highest_rate = self._last_rate = 0.0
         self._first_losses: list[float] = []
         self._last_losses: deque[float] = deque(maxlen=LOSSES)
@@ -103,10 +104,8 @@ class SelfCheck(Feature):
     def joined(self) -> None:
         self._has_seen_start = self.rounds.loop.step == 0
         if self.exchange is not None:
-            site = self.rounds.site
-            present = {offer.number for offer in site.head.offers}
-            self._report(data=self.rounds.loaders.name, since=site.step)
-            self._leader.run_alone(self.exchange.start(self._is_first(), present))
+            self._report(data=self.rounds.loaders.name, since=self.rounds.site.step)
+            self._leader.run_alone(self.exchange.start(self._is_first()))
         self.is_newcomer = bool(self._leader.tell(self._leader.leads and self._comes_new())[0])
         self._came_new = self.is_newcomer
 
@@ -187,13 +186,25 @@ class SelfCheck(Feature):
     def after_validation(self) -> None:
         """Note the end of a validation. Collective."""
         if not self._has_validated:
-            self._has_validated = True
-            self._samples.validation.switch(False)
-            validated = _lowest(self._leader.gather(self._samples.validation.take(VALIDATED)), VALIDATED)
-            if self.exchange is not None:
-                self._report(validation=frozenset(validated.tolist()))
-                self._observe(has_validated=True)  # last, since another thread judges
+            self._note_validated()
         self.collect_samples()
+
+    def _note_validated(self) -> None:
+        """Report the samples that stay held out. With new loaders, as in walk-forward validation, some may be trained on next."""
+        taken = self._leader.gather(self._samples.validation.take(VALIDATED))
+        validated = frozenset(_lowest(taken, VALIDATED).tolist())
+        loop = self.rounds.loop
+        if isinstance(loop, TrainerLoop) and (period := loop.trainer.reload_dataloaders_every_n_epochs):
+            self._first_validated = self._first_validated or (loop.trainer.current_epoch, validated)
+            epoch, first = self._first_validated
+            if loop.trainer.current_epoch < epoch + period:
+                return
+            validated &= first
+        self._has_validated = True
+        self._samples.validation.switch(False)
+        if self.exchange is not None:
+            self._report(validation=validated)
+            self._observe(has_validated=True)  # last, since another thread judges
 
     def collect_samples(self) -> None:
         """Let the verdict follow the samples that all ranks have trained on. Collective."""
