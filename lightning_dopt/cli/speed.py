@@ -22,7 +22,7 @@ _PAYS = 1.15
 """A smaller gain is within the error that this forecast aims at."""
 _TIMES = {
     "batch": "loading, forward and backward for the batches of all ranks on one machine; replaces --step_seconds",
-    "optimizer": "the optimizer in a step",
+    "optimizer": "the optimizer in a step, with its share of the hooks that end an epoch",
     "round": "computing for the messages and the outer step of a round",
     "validation": "a whole validation on one machine",
     "checkpoint": "a checkpoint",

@@ -143,6 +143,8 @@ class GradientExchange:
         """Whether this rank asks all others to agree on something after this step."""
         self.asked = False
         """Whether a rank has asked for that; the same on all ranks."""
+        self._has_request: Callable[[], bool] | None = None
+        """Reads the requests of the last exchange, if it has had room for any."""
         self.masks: MaskedGradients | None = None
         """Is set while a codec fills zeros and could be replaced. A step in which a rank has a mask then gets gradients of zero."""
         self.has_seen_mask = False
@@ -240,7 +242,7 @@ class GradientExchange:
         self.step = self.world.step = step
         names = self.groups[group]
         gradients = self.runners[group]
-        self._suspect = self._is_void = None
+        self._suspect = self._is_void = self._has_request = None
         self.guard.begin(group)
         if self._machine is not None:
             # The mean keeps the scale, and passes an overflow on to all ranks of the machine.
@@ -284,6 +286,10 @@ class GradientExchange:
             self._scale(names, scale)
         if self._suspect is not None:
             self.guard.show(group, *self._suspect, [self.parameters[name] for name in names])
+
+    def may_have_request(self) -> bool:
+        """Return whether a rank may have asked in the last exchange. Unlike :attr:`asked`, it waits for an accelerator."""
+        return self._has_request is None or self._has_request()
 
     @property
     def can_average_early(self) -> bool:
@@ -396,6 +402,7 @@ class GradientExchange:
         gradient.send_rest()
         yield from gradient.wait_pending()
         if not gradient.alarm.raised:
+            self._has_request = bool
             return True
         pending = self._send_flags(group, gradient.nonfinite if self.guarded else None)
         yield from gradient.alarm.restore(gradient.runner.lanes[0].channel.world, gradient.runner.label)
@@ -500,6 +507,7 @@ class GradientExchange:
         flags = received[: self.world.size]
         if not self.sends_requests:
             return flags
+        self._has_request = lambda: bool((flags & _ASKS).any())
         if flags.is_cpu:
             rank_flags = flags.tolist()
             gradients = self.runners[group]

@@ -120,10 +120,11 @@ class Steps(StepHooks):
 
     def _then_sync(self, backward: Callable[[], Any], optimizer: Optimizer) -> Any:
         """Complete the gradients of an optimizer, with those of weights that were thawed since the plan last followed them."""
+        self.replica.announce_strays()
         result = self.driver.wrap(backward, optimizer)()
         if backward is not ignore:
             self._note_update(optimizer)
-        self.replica.freezing.look()
+            self.replica.freezing.look()
         if not self.driver.idle:
             self.replica.average_strays(with_dropped=True)
         return result

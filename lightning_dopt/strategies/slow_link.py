@@ -169,7 +169,7 @@ class SlowLinkStrategy(ReplicaStrategy):
         super().on_train_start()
         can_time = self.root_device.type == "cpu" or has_streams(self.root_device)
         if self.driver is not None and self.world_size == 1 and self._has_forecast and can_time:
-            self._trial = Trial(self.driver)
+            self._trial = Trial(self.fit)
 
     def _enter(self, phase: Phase) -> None:
         if self._trial is not None:

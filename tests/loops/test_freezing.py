@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader
 
 import lightning_dopt as dopt
 from lightning_dopt import Engine, plans
+from lightning_dopt.strategies.base import replica
 from tests.loops.jobs import Model
 from tests.support.trainer_tools import adam, flat, on_ranks, regression, trainer
 
@@ -231,7 +232,23 @@ def stale_zeros_of_a_frozen_layer_are_not_sent(_):
     assert sent(set_to_none=False) == sent(set_to_none=True)
 
 
+def a_frozen_layer_costs_no_message_of_its_own(_):
+    model = Freezes(lambda step: step < 4)
+    optimizer = model.configure_optimizers()
+    with dopt.attach(model, optimizer, plans.compressed_ddp()) as run:
+        for step, batch in enumerate(batches()):
+            with mock.patch.object(replica, "average_gradients", side_effect=replica.average_gradients) as average:
+                optimizer.zero_grad()
+                model.before(step)
+                backward(model, batch)
+                optimizer.step()
+            assert step < 8 or not average.called
+        assert len(run.engine.parameters) == 2
+    assert all(weight.grad is not None for weight in model.parameters() if weight.requires_grad)
+
+
 CASES = [
+    a_frozen_layer_costs_no_message_of_its_own,
     weights_that_are_loaded_after_a_resume_stay,
     stale_zeros_of_a_frozen_layer_are_not_sent,
     ranks_may_freeze_different_layers,

@@ -3,6 +3,7 @@
 from functools import partial
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from lightning.pytorch import LightningModule
@@ -72,3 +73,8 @@ def test_a_function_that_asks_the_trainer_has_no_signature():
     optimizer = torch.optim.SGD([torch.zeros(1)], 0.1)
     assert signature(LambdaLR(optimizer, lambda step: step / trainer.estimated_stepping_batches)) is None
     assert signature(LambdaLR(optimizer, partial(falling, total=10)))[0] == 10
+
+
+def test_the_signature_is_plain_data_that_a_checkpoint_can_hold():
+    scheduler = LambdaLR(torch.optim.SGD([torch.zeros(1)], 0.1), FUNCTIONS["closure"](np.ceil(599.5)))
+    assert [(type(number), number) for number in signature(scheduler)] == [(float, 600)]

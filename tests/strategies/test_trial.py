@@ -111,6 +111,20 @@ def test_layers_that_were_unfrozen_count_and_those_without_an_optimizer_do_not()
     assert options_of(command)["parameters"] == sum(weight.numel() for weight in module.net.parameters())
 
 
+def test_a_module_that_freezes_itself_at_the_end_has_trained_all_its_weights():
+    module = Regressor()
+    freeze = LambdaCallback(on_train_epoch_end=lambda made, module: made.current_epoch and module.freeze())
+    (command,) = commands("slow_link", module, max_epochs=2, callbacks=[freeze])
+    assert options_of(command)["parameters"] == sum(weight.numel() for weight in module.parameters())
+
+
+def test_the_hooks_at_the_end_of_an_epoch_are_not_divided_among_machines():
+    with virtual_time(device_clock) as clock:
+        hook = LambdaCallback(on_train_epoch_end=lambda *_: clock.sleep(15))
+        (command,) = commands("slow_link", Regressor(), max_epochs=2, limit_val_batches=0, callbacks=[hook])
+    assert (options_of(command)["batch_seconds"], options_of(command)["optimizer_seconds"]) == (0, 1)
+
+
 def test_there_is_no_command_without_a_timed_round_or_for_what_it_cannot_forecast():
     assert not commands("slow_link", Regressor(), max_steps=9)
     assert commands("slow_link", Regressor(), max_steps=10)

@@ -6,7 +6,7 @@ weight again, the module **alternates**: all dropped weights return, and none is
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import compress
 from typing import Any
@@ -68,10 +68,10 @@ class Freezing:
         """Let weights count as trainable from now on."""
         self._decided |= dict.fromkeys(weights, True)
 
-    def look(self) -> None:
-        """Find the weights that are being trained outside of the plan."""
+    def look(self) -> bool:
+        """Find the weights that are being trained outside of the plan, and return whether there may be any."""
         if not self._outside:
-            return
+            return False
         in_use = self._loop.weights_in_use()
         for weight in self._outside:
             if weight.requires_grad or weight in in_use:
@@ -79,16 +79,17 @@ class Freezing:
                 self._strays.add(weight)
                 if self._decided.get(weight) is False:
                     self._begin_to_alternate()
+        return bool(self._strays)
 
-    def take_strays(self, with_dropped: bool) -> list[Tensor]:
+    def take_strays(self, is_asked: Callable[[], bool] | None) -> list[Tensor]:
         """Return the weights that may have gradients which the plan does not average: just thawed ones, and just dropped ones.
 
         Args:
-            with_dropped: Whether to return all that were ever dropped, since another rank may have thawed them.
+            is_asked: Returns whether another rank may have thawed one. Then all that were ever dropped are returned.
         """
         strays, self._strays = self._strays, set()
-        if with_dropped:
-            strays.update(self._dropped())
+        if is_asked is not None and (dropped := self._dropped()) and is_asked():
+            strays.update(dropped)
         return [p for p in self._outside if p in strays] if strays else []
 
     def _dropped(self) -> list[Tensor]:

@@ -74,7 +74,7 @@ def _numbers(value: Any, names: Collection[str], seen: dict[int, Any], with_cons
     Of an object, only the attributes with the names that a function uses count.
     """
     if isinstance(value, int | float):
-        yield value
+        yield float(value)  # a checkpoint with a subclass, such as NumPy's, would not open with weights_only
     identity = id(value.__func__) + id(value.__self__) if inspect.ismethod(value) else id(value)
     if identity in seen or isinstance(value, int | float) or inspect.ismodule(value):
         return

@@ -140,9 +140,14 @@ class Replica:
             with self.freezing.as_planned():
                 self.driver.follow_optimizers(self.reconnect)
 
+    def announce_strays(self) -> None:
+        """Before gradients are sent, let them carry the news of a thawed layer, so that other steps need no message for it."""
+        if self.freezing.look():
+            self.engine.gradient_exchange.asks = True
+
     def average_strays(self, with_dropped: bool = False) -> None:
         """Give the ranks that must stay equal the mean of gradients that the plan lacks; see :meth:`Freezing.take_strays`."""
-        strays = self.freezing.take_strays(with_dropped)
+        strays = self.freezing.take_strays(self.engine.gradient_exchange.may_have_request if with_dropped else None)
         if strays and (ranks := self.driver.safety_net.equal_ranks()) is not None:
             self.engine.run(average_gradients(strays, ranks, self.engine.all_runners[0].label))
 
@@ -186,9 +191,6 @@ class Replica:
         # A pooled round in flight would move the model that a callback may have chosen.
         self.driver.finish(as_it_is=self.is_result or self.mean.compresses_final_mean or self.engine.plan.pools)
         self.driver.writes.synced()
-        # The mean needs the memory of the gradients.
-        for parameter in self.engine.parameters.values():
-            parameter.grad = None
 
     def close(self) -> None:
         """Release the engine, also after an error. Not collective."""

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from lightning_dopt.lightning import Callback, is_overridden
-from lightning_dopt.strategies.base.places import Place
 from lightning_dopt.strategies.replica.batch_norm import BatchNormGroup
 
 if TYPE_CHECKING:
@@ -61,9 +60,7 @@ class BeforeCallbacks(Callback):
     @override
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """Check that all ranks are at the end of the epoch."""
-        if self.strategy.fit.syncs_while_training:
-            self.strategy.fit.replica.agree(Place.EPOCH)
-        self.strategy.fit.after_batches()
+        self.strategy.fit.end_epoch()
 
 
 class AfterCallbacks(Callback):

@@ -151,6 +151,12 @@ class Fit:
             self.replica.mean.share_assigned()
             self.replica.hide()
 
+    def end_epoch(self) -> None:
+        """Check that all ranks are at the end of the epoch. Collective."""
+        if self.syncs_while_training:
+            self.replica.agree(Place.EPOCH)
+        self.after_batches()
+
     def after_batches(self) -> None:
         """Ask rank 0's clock after the next batch, since a validation or the end of an epoch may take any time."""
         if self.time_limits is not None:
@@ -176,6 +182,9 @@ class Fit:
         # This comes first, because completing the plan changes the state from which training can be resumed.
         self._checkpoints.end()
         replica.complete()
+        # The mean needs the memory of the gradients.
+        for parameter in replica.engine.parameters.values():
+            parameter.grad = None
         if self._strategy.evaluate == "local":
             # The module keeps its own weights, but main files still get the mean.
             self._checkpoints.keep_mean()

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, Literal
 
 from lightning_dopt._utils.patch import patch
 from lightning_dopt.engine.device_clock import DeviceClock
-from lightning_dopt.strategies.base.driver import PlanDriver
+from lightning_dopt.strategies.replica.fit import Fit
 
 Phase = Literal["batch", "optimizer", "round", "validation", "checkpoint", "ignored"]
-"""A batch has all that a smaller one would shorten: loading, forward and backward."""
+"""A batch has all that a smaller one would shorten: loading, forward and backward. The hooks at an epoch's end count
+for the optimizer, since each machine runs them whole, too."""
 _WARM_UP = 2
 """The first steps compile and allocate, so they are not timed."""
 _ADVICE = "To forecast more machines, add your link, as in --mbit 50 --ms 25, and set the --steps of the whole job:"
@@ -24,11 +26,12 @@ class Trial:
     It needs a CPU or a device with streams. On another device, queued work would count for the wrong phase.
 
     Args:
-        driver: Has the engine, which takes its rounds on one rank too.
+        fit: Has the engine, which takes its rounds on one rank too.
     """
 
-    def __init__(self, driver: PlanDriver) -> None:
-        self._driver = driver
+    def __init__(self, fit: Fit) -> None:
+        self._driver = driver = fit.driver
+        self._freezing = fit.replica.freezing
         self._clock = DeviceClock(driver.engine.flat.lanes[0].live.device)
         self._first_step = driver.engine.step
         self._pauses: set[int] = set()
@@ -36,7 +39,9 @@ class Trial:
         self._phases: deque[Phase] = deque(["ignored"])
         """Those that the device has not finished. The last is the present one."""
         self._seconds: defaultdict[Phase, float] = defaultdict(float)
-        self._undo = patch(driver, after_step=partial(self._after_step, driver.after_step))
+        self._patches = ExitStack()
+        self._patches.callback(patch(driver, after_step=partial(self._after_step, driver.after_step)))
+        self._patches.callback(patch(fit, end_epoch=partial(self._end_epoch, fit.end_epoch)))
 
     def enter(self, phase: Phase) -> None:
         """End the present phase, and begin another."""
@@ -73,9 +78,13 @@ class Trial:
         after_step()
         self.enter("batch")
 
+    def _end_epoch(self, end_epoch: Callable[[], None]) -> None:
+        self.enter("optimizer")
+        end_epoch()
+
     def end(self, options: Mapping[str, object]) -> str:
         """Stop timing, and return the command with the given options of the method; nothing before the first whole round."""
-        self._undo()
+        self._patches.close()
         engine = self._driver.engine
         steps = engine.step - self._first_step
         timed = steps - _WARM_UP
@@ -87,7 +96,9 @@ class Trial:
         self._collect()
         # The engine may have a thawed weight that nothing steps.
         held = {p for each in self._driver.trainer.optimizers for group in each.param_groups for p in group["params"]}
-        counts = {"parameters": sum(weight.numel() for weight in held if weight.requires_grad), "steps": steps}
+        trained = self._freezing.ever_trained()
+        parameters = sum(weight.numel() for weight in held if weight.requires_grad or weight in trained)
+        counts = {"parameters": parameters, "steps": steps}
         times: dict[Phase, float] = {"batch": timed, "optimizer": timed, "round": timed / length}
         if pauses := len(self._pauses):
             counts["validate_every"] = max(1, steps // pauses)
