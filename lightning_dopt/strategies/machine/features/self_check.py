@@ -194,10 +194,11 @@ class SelfCheck(Feature):
         taken = self._leader.gather(self._samples.validation.take(VALIDATED))
         validated = frozenset(_lowest(taken, VALIDATED).tolist())
         loop = self.rounds.loop
-        if isinstance(loop, TrainerLoop) and (period := loop.trainer.reload_dataloaders_every_n_epochs):
-            self._first_validated = self._first_validated or (loop.trainer.current_epoch, validated)
+        trainer: Any = loop.trainer if isinstance(loop, TrainerLoop) else None
+        if trainer is not None and (period := trainer.reload_dataloaders_every_n_epochs):
+            self._first_validated = self._first_validated or (trainer.current_epoch, validated)
             epoch, first = self._first_validated
-            if loop.trainer.current_epoch < epoch + period:
+            if trainer.current_epoch < epoch + period:
                 return
             validated &= first
         self._has_validated = True
