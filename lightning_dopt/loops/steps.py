@@ -36,6 +36,8 @@ class Steps(StepHooks):
 
     loop: UserLoop
     replica: Replica
+    closures_may_thaw = True
+    """Whether a closure may hold more than the backward pass. A layer that thaws there is found after the gradients have left."""
     _collectives: UserCollectives | None = None
     _may_clip_first = False
     """Whether the loop may clip each rank's own gradients: its author has asked for no sync of them."""
@@ -126,7 +128,8 @@ class Steps(StepHooks):
             self._note_update(optimizer)
             self.replica.freezing.look()
         if not self.driver.idle:
-            self.replica.average_strays(with_dropped=True)
+            is_announced = backward is ignore or not self.closures_may_thaw
+            self.replica.average_strays(self.driver.engine.gradient_exchange.may_have_request if is_announced else _yes)
         return result
 
     def _note_update(self, optimizer: Optimizer) -> None:
@@ -270,6 +273,10 @@ class Steps(StepHooks):
                 f"attach: a new {type(optimizer).__name__} trains different parameters from the attached optimizer, "
                 "which no longer steps, so nothing is exchanged; call run.finish(), then attach the new optimizer"
             )
+
+
+def _yes() -> bool:
+    return True
 
 
 def _is_called_by_scaler() -> bool:

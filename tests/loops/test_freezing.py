@@ -247,7 +247,23 @@ def a_frozen_layer_costs_no_message_of_its_own(_):
     assert all(weight.grad is not None for weight in model.parameters() if weight.requires_grad)
 
 
+def one_rank_may_thaw_a_layer_within_a_closure(_):
+    model = Freezes()
+    optimizer = model.configure_optimizers()
+    with dopt.attach(model, optimizer, plans.compressed_ddp()):
+        for step, batch in enumerate(batches()):
+
+            def closure(step=step, batch=batch):
+                model.first.requires_grad_(not 5 <= step < 15 + 3 * dist.get_rank())
+                optimizer.zero_grad()
+                backward(model, batch)
+
+            optimizer.step(closure)
+        assert torch.equal(mean_of_ranks(model), flat(model))
+
+
 CASES = [
+    one_rank_may_thaw_a_layer_within_a_closure,
     a_frozen_layer_costs_no_message_of_its_own,
     weights_that_are_loaded_after_a_resume_stay,
     stale_zeros_of_a_frozen_layer_are_not_sent,

@@ -287,7 +287,6 @@ def test_ids_addresses_repetitions_and_remarks_need_no_decision() -> None:
     "more",
     [
         lambda k: {"context": ["web", "app"][k % 2], "paragraph": str(k), "document": f"manual_{k}.pdf"},
-        lambda k: {"label_description": f"The customer asks when shop number {k} opens its doors."},
         lambda k: {"tokens": ["When", "is", "shop", str(k), "open", "?"]},
         lambda k: {"parse": f"(ROOT (WRB When) (VBZ is) (NP (NN shop) (CD {k})) (JJ open))"},
     ],
@@ -298,12 +297,29 @@ def test_names_in_the_place_of_a_passage_and_annotated_copies_need_no_decision(m
 
 
 @pytest.mark.parametrize(
-    "more", [lambda k: {"passage": f"At {k % 3} or so."}, lambda k: {"choices": [str(k), str(k + 1)]}]
+    "more",
+    [
+        lambda k: {"passage": f"At {k % 3} or so."},
+        lambda k: {"choices": [str(k), str(k + 1)]},
+        lambda k: {"options": f"red|blue{k}"},
+        lambda k: {"evidence": f"When it is late, the shop at {k} stays open."},
+        lambda k: {"label_text": f"Take {k} of these with water before each meal."},
+    ],
 )
 def test_short_passages_and_choices_need_a_decision(more) -> None:
     write("a.jsonl", [{"question": f"When is the shop at {k} open?", "answer": "A", **more(k)} for k in range(40)])
     with pytest.raises(ValueError, match=r"40 row.s. have an unused text"):
         records("a.jsonl")
+
+
+def test_parse_trees_of_both_texts_and_a_described_label_need_no_decision() -> None:
+    def row(k: int, label: str) -> dict:
+        parses = {f"sentence{n}_parse": f"(ROOT (NP (NN shop) (CD {k + n})) (VBZ opens))" for n in (1, 2)}
+        texts = {f"sentence{n}": f"Shop {k + n} opens." for n in (1, 2)}
+        return texts | parses | {"label": label, "label_description": f"{label} is what the reader has chosen. " * 2}
+
+    write("a.jsonl", [row(k, label) for k, label in enumerate(LABELS)])
+    assert len(LabeledTexts("a.jsonl", val_fraction=0.0)._read(MODEL)[0]) == len(LABELS)
 
 
 def test_advice_never_drops_the_second_text_of_a_pair() -> None:

@@ -145,9 +145,9 @@ class Replica:
         if self.freezing.look():
             self.engine.gradient_exchange.asks = True
 
-    def average_strays(self, with_dropped: bool = False) -> None:
+    def average_strays(self, is_asked: Callable[[], bool] | None = None) -> None:
         """Give the ranks that must stay equal the mean of gradients that the plan lacks; see :meth:`Freezing.take_strays`."""
-        strays = self.freezing.take_strays(self.engine.gradient_exchange.may_have_request if with_dropped else None)
+        strays = self.freezing.take_strays(is_asked)
         if strays and (ranks := self.driver.safety_net.equal_ranks()) is not None:
             self.engine.run(average_gradients(strays, ranks, self.engine.all_runners[0].label))
 

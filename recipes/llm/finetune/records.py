@@ -75,9 +75,11 @@ _ASKS_AGAIN = (
     "have a question after their prompt; if the answers are whole chats, pass only their column in --data.columns"
 )
 _PASSAGES = ("context", "contexts", "passage", "passages", "paragraph", "article", "document", "choices", "options")
-"""A prompt may depend on a text or a list in these, however short it is."""
+"""A prompt may depend on anything but a name in these, however short it is."""
 _WORDS = re.compile(r"[^\W\d_]\W*\s|[^\0-\u0dff]")
 """Is found in a text, also in a script without spaces, but not in an id, a date or an address."""
+_NAME = re.compile(r"[\w./-]+", re.ASCII)
+"""A category, an id or the name of a file."""
 _LONGEST_NAME = 60
 _MOST_NAMES = 1000
 _TWO_ANSWERS = "have different answers in"
@@ -135,16 +137,22 @@ class Columns:
         long = [name for name, cell in cells.items() if _is_long(cell, length)] if may_have_text else []
         for name in dict.fromkeys([*long, *filter(cells.__contains__, (*_PASSAGES, *self._unused))]):
             key, text = normalized(name), _joined(cells[name])
-            if key in used or key in self._no_inputs or "rejected" in key or key.startswith("label_") or is_empty(text):
+            if (
+                key in used
+                or key in self._no_inputs
+                or "rejected" in key
+                or (self.labels and key.startswith("label_"))
+                or is_empty(text)
+            ):
                 continue
             column = self._unused.get(name) or self._unused.setdefault(name, _Unused(used))
             column.rows += 1
             if not isinstance(text, str) or inputs[0] in text or text in inputs[0]:
                 continue
             if key in _PASSAGES:
-                column.texts += isinstance(cells[name], list) or bool(_WORDS.search(text))
+                column.texts += isinstance(cells[name], list) or not _NAME.fullmatch(text)
             elif len(text) > length and column.is_free(text):
-                column.texts += not _is_annotated_copy(text, inputs[0])
+                column.texts += not _is_annotated_copy(text, inputs)
 
     def all_doubts(self) -> dict[str, int]:
         """Return the :attr:`doubts`, with the unused columns that mostly may be inputs. A few remarks and a constant are none."""
@@ -359,10 +367,13 @@ def _is_long(cell: Any, length: int) -> bool:
     return type(cell) is list or (type(cell) is str and len(cell) > length and bool(_WORDS.search(cell)))
 
 
-def _is_annotated_copy(text: str, of: str) -> bool:
-    """Check for all words of an input in their order, as in its tokens or its parse tree."""
-    words, own = iter(re.findall(r"\w+", text.lower())), re.findall(r"\w+", of.lower())
-    return len(own) > 2 and all(word in words for word in own)
+def _is_annotated_copy(text: str, inputs: Sequence[str]) -> bool:
+    """Check for the tokens or the parse tree of an input, which add only spaces, brackets and tags in capitals."""
+
+    def letters(of: str) -> str:
+        return "".join(word for word in re.findall(r"\w+", of) if not word.isupper()).lower()
+
+    return letters(text) in filter(None, map(letters, inputs))
 
 
 def _following(prompt: str) -> list[str]:

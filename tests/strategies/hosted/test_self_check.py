@@ -120,28 +120,6 @@ def test_training_on_another_machines_validation_samples_is_found(tmp_path, monk
 
 
 @slow
-@pytest.mark.parametrize("moves", [True, False])
-def test_rows_that_new_loaders_move_from_validation_to_training_are_no_leak(tmp_path, moves):
-    def script(machine):
-        class Walks(Model):
-            def part(self, start, count):
-                return data.DataLoader(data.TensorDataset(*rows(count=512)[start : start + count]), 16)
-
-            def train_dataloader(self):
-                return self.part(0, 64 + 32 * self.current_epoch if moves else 256 + 32 * machine.number)
-
-            def val_dataloader(self):
-                return self.part(64 + 32 * self.current_epoch if moves else 256 + 32 * machine.number, 32)
-
-        seed_everything(0)
-        machine.trainer(max_epochs=8, reload_dataloaders_every_n_epochs=1, num_sanity_val_steps=0).fit(Walks())
-
-    host, late = hosted(script, tmp_path, late=12, check=False)
-    assert (host.status, late.status) == (0, 0 if moves else 1)
-    assert ("of the validation samples" in late.said) != moves
-
-
-@slow
 def test_data_with_few_possible_values_are_no_leak(tmp_path):
     def bits(seed, count, number):
         inputs = rows(seed + number, count).tensors[0].sign()

@@ -88,7 +88,6 @@ class SelfCheck(Feature):
         self._has_first_samples = False
         self._of_the_run: dict[str, str] = {}
         self._has_validated = False
-        self._first_validated: tuple[int, frozenset[int]] | None = None
         self._highest_rate = self._last_rate = 0.0
         self._first_losses: list[float] = []
         self._last_losses: deque[float] = deque(maxlen=LOSSES)
@@ -186,26 +185,13 @@ class SelfCheck(Feature):
     def after_validation(self) -> None:
         """Note the end of a validation. Collective."""
         if not self._has_validated:
-            self._note_validated()
+            self._has_validated = True
+            self._samples.validation.switch(False)
+            validated = _lowest(self._leader.gather(self._samples.validation.take(VALIDATED)), VALIDATED)
+            if self.exchange is not None:
+                self._report(validation=frozenset(validated.tolist()))
+                self._observe(has_validated=True)  # last, since another thread judges
         self.collect_samples()
-
-    def _note_validated(self) -> None:
-        """Report the samples that stay held out. With new loaders, as in walk-forward validation, some may be trained on next."""
-        taken = self._leader.gather(self._samples.validation.take(VALIDATED))
-        validated = frozenset(_lowest(taken, VALIDATED).tolist())
-        loop = self.rounds.loop
-        trainer: Any = loop.trainer if isinstance(loop, TrainerLoop) else None
-        if trainer is not None and (period := trainer.reload_dataloaders_every_n_epochs):
-            self._first_validated = self._first_validated or (trainer.current_epoch, validated)
-            epoch, first = self._first_validated
-            if trainer.current_epoch < epoch + period:
-                return
-            validated &= first
-        self._has_validated = True
-        self._samples.validation.switch(False)
-        if self.exchange is not None:
-            self._report(validation=validated)
-            self._observe(has_validated=True)  # last, since another thread judges
 
     def collect_samples(self) -> None:
         """Let the verdict follow the samples that all ranks have trained on. Collective."""
