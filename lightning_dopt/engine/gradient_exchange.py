@@ -141,6 +141,8 @@ class GradientExchange:
         """Returns the ranks' flags of the step before, which an accelerator has copied to the host meanwhile."""
         self.asks = False
         """Whether this rank asks all others to agree on something after this step."""
+        self.asks_as_they_leave: Callable[[], bool] = bool
+        """Returns the same for what shows only in the backward pass."""
         self.asked = False
         """Whether a rank has asked for that; the same on all ranks."""
         self._has_request: Callable[[], bool] | None = None
@@ -221,7 +223,8 @@ class GradientExchange:
     def _flags_changed(self, group: int) -> bool:
         """Whether this rank's flags differ from those of the last exchange."""
         (gradient,) = self.runners[group]
-        return self.asks or bool(gradient.nonfinite) or gradient.present != self._agreed[group].present
+        asks = self.asks or self.asks_as_they_leave()
+        return asks or bool(gradient.nonfinite) or gradient.present != self._agreed[group].present
 
     def close(self) -> None:
         """Take all hooks off the parameters."""
@@ -486,7 +489,7 @@ class GradientExchange:
             agreed = self._agreed[group]
             if present != agreed.present:
                 rank_flags[self.world.rank] |= _CHANGED
-            if self.asks:
+            if self.asks or self.asks_as_they_leave():
                 rank_flags[self.world.rank] |= _ASKS
             agreed.present = present
         if self.masks is not None and self.masks.names:

@@ -165,7 +165,6 @@ class AttachedTrainer:
         run.left_out = frozenset(name for name, p in named if not p.requires_grad)
         run.store.paths = trainer_folders.OwnFolders()
         run.save_alone = self._save_alone
-        run.closures_may_thaw = False
         self._check_plan()
         if self._checkpoint:
             self._resume(self._checkpoint)

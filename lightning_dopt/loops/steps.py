@@ -36,8 +36,6 @@ class Steps(StepHooks):
 
     loop: UserLoop
     replica: Replica
-    closures_may_thaw = True
-    """Whether a closure may hold more than the backward pass. A layer that thaws there is found after the gradients have left."""
     _collectives: UserCollectives | None = None
     _may_clip_first = False
     """Whether the loop may clip each rank's own gradients: its author has asked for no sync of them."""
@@ -69,6 +67,8 @@ class Steps(StepHooks):
         driver = self.driver
         hooks = self._gradient_hooks
         hooks.close()
+        # The news of a thawed layer travels with the gradients, so that other steps need no message for it.
+        driver.engine.gradient_exchange.asks_as_they_leave = lambda: self.replica.freezing.look()
         if not driver.idle:
             for position, names in enumerate(driver.index.groups):
                 record = partial(self._on_gradient, position)
@@ -122,14 +122,16 @@ class Steps(StepHooks):
 
     def _then_sync(self, backward: Callable[[], Any], optimizer: Optimizer) -> Any:
         """Complete the gradients of an optimizer, with those of weights that were thawed since the plan last followed them."""
-        self.replica.announce_strays()
-        result = self.driver.wrap(backward, optimizer)()
-        if backward is not ignore:
+
+        def backward_and_note() -> Any:
+            loss = backward()
             self._note_update(optimizer)
-            self.replica.freezing.look()
+            return loss
+
+        result = self.driver.wrap(ignore if backward is ignore else backward_and_note, optimizer)()
+        self.replica.freezing.look()
         if not self.driver.idle:
-            is_announced = backward is ignore or not self.closures_may_thaw
-            self.replica.average_strays(self.driver.engine.gradient_exchange.may_have_request if is_announced else _yes)
+            self.replica.average_strays(self.driver.engine.gradient_exchange.may_have_request)
         return result
 
     def _note_update(self, optimizer: Optimizer) -> None:
@@ -273,10 +275,6 @@ class Steps(StepHooks):
                 f"attach: a new {type(optimizer).__name__} trains different parameters from the attached optimizer, "
                 "which no longer steps, so nothing is exchanged; call run.finish(), then attach the new optimizer"
             )
-
-
-def _yes() -> bool:
-    return True
 
 
 def _is_called_by_scaler() -> bool:

@@ -139,7 +139,7 @@ def test_waits_a_slower_machine_and_a_signal_are_named(start, loop, monkeypatch,
         processes.wait_for(0, " s for rank 1 at 10.77.0.2 in ", SOON)
         (tmp_path / "seen").touch()
         processes.wait_for(0, "rank 1 at 10.77.0.2 computes a step in 0.90 s", SOON)
-        processes.wait_for(0, " s for rank 1 at 10.77.0.2 (step 16, sync ", SOON)
+        processes.wait_for(0, " s for rank 1 at 10.77.0.2 (step 15, agreement between steps", SOON)
         os.kill(processes.pid(0), signal.SIGTERM)  # rank 0 is within gloo, where no handler runs
         processes.wait_for(0, "SIGTERM received", SOON)
 

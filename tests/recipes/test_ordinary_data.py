@@ -287,6 +287,7 @@ def test_ids_addresses_repetitions_and_remarks_need_no_decision() -> None:
     "more",
     [
         lambda k: {"context": ["web", "app"][k % 2], "paragraph": str(k), "document": f"manual_{k}.pdf"},
+        lambda k: {"document": f"https://example.org/Übersicht?page={k}", "context": "Q&A"},
         lambda k: {"tokens": ["When", "is", "shop", str(k), "open", "?"]},
         lambda k: {"parse": f"(ROOT (WRB When) (VBZ is) (NP (NN shop) (CD {k})) (JJ open))"},
     ],

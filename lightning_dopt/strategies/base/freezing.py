@@ -85,11 +85,13 @@ class Freezing:
         """Return the weights that may have gradients which the plan does not average: just thawed ones, and just dropped ones.
 
         Args:
-            is_asked: Returns whether another rank may have thawed one. Then all that were ever dropped are returned.
+            is_asked: Returns whether any rank may have such gradients. Then all that were ever dropped are returned, else none.
         """
         strays, self._strays = self._strays, set()
-        if is_asked is not None and (dropped := self._dropped()) and is_asked():
-            strays.update(dropped)
+        if is_asked is not None:
+            strays.update(self._dropped())
+            if strays and not is_asked():
+                return []
         return [p for p in self._outside if p in strays] if strays else []
 
     def _dropped(self) -> list[Tensor]:

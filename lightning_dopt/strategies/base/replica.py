@@ -140,11 +140,6 @@ class Replica:
             with self.freezing.as_planned():
                 self.driver.follow_optimizers(self.reconnect)
 
-    def announce_strays(self) -> None:
-        """Before gradients are sent, let them carry the news of a thawed layer, so that other steps need no message for it."""
-        if self.freezing.look():
-            self.engine.gradient_exchange.asks = True
-
     def average_strays(self, is_asked: Callable[[], bool] | None = None) -> None:
         """Give the ranks that must stay equal the mean of gradients that the plan lacks; see :meth:`Freezing.take_strays`."""
         strays = self.freezing.take_strays(is_asked)

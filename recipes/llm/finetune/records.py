@@ -78,8 +78,8 @@ _PASSAGES = ("context", "contexts", "passage", "passages", "paragraph", "article
 """A prompt may depend on anything but a name in these, however short it is."""
 _WORDS = re.compile(r"[^\W\d_]\W*\s|[^\0-\u0dff]")
 """Is found in a text, also in a script without spaces, but not in an id, a date or an address."""
-_NAME = re.compile(r"[\w./-]+", re.ASCII)
-"""A category, an id or the name of a file."""
+_NAME = re.compile(r"[^\s|,;\u0e00-\U0010ffff]+")
+"""A category, an id or an address: no words, no list, and no script without spaces."""
 _LONGEST_NAME = 60
 _MOST_NAMES = 1000
 _TWO_ANSWERS = "have different answers in"
@@ -370,10 +370,11 @@ def _is_long(cell: Any, length: int) -> bool:
 def _is_annotated_copy(text: str, inputs: Sequence[str]) -> bool:
     """Check for the tokens or the parse tree of an input, which add only spaces, brackets and tags in capitals."""
 
-    def letters(of: str) -> str:
-        return "".join(word for word in re.findall(r"\w+", of) if not word.isupper()).lower()
+    def letters(of: str) -> set[str]:
+        words = re.findall(r"\w+", of)
+        return {"".join(part).lower() for part in (words, (word for word in words if not word.isupper()))} - {""}
 
-    return letters(text) in filter(None, map(letters, inputs))
+    return not letters(text).isdisjoint(set().union(*map(letters, inputs)))
 
 
 def _following(prompt: str) -> list[str]:
