@@ -262,7 +262,26 @@ def one_rank_may_thaw_a_layer_within_a_closure(_):
         assert torch.equal(mean_of_ranks(model), flat(model))
 
 
+def a_layer_that_thaws_after_the_last_bucket_gets_the_mean(_):
+    model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(3)))
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    inputs = torch.full((4,), 1.0 + dist.get_rank())
+    with dopt.attach(model, optimizer, dopt.Plan([dopt.Sync(what=dopt.Gradients(bucket_mb=1e-4))])):
+        for step in range(13):
+
+            def closure(step=step):
+                model[0].requires_grad_(step < 3)
+                optimizer.zero_grad()
+                model(inputs).sum().backward()
+                if step == 12:
+                    model[0].requires_grad_()(inputs).sum().backward()
+
+            optimizer.step(closure)
+        assert torch.equal(mean_of_ranks(model), flat(model))
+
+
 CASES = [
+    a_layer_that_thaws_after_the_last_bucket_gets_the_mean,
     one_rank_may_thaw_a_layer_within_a_closure,
     a_frozen_layer_costs_no_message_of_its_own,
     weights_that_are_loaded_after_a_resume_stay,

@@ -85,13 +85,12 @@ class Freezing:
         """Return the weights that may have gradients which the plan does not average: just thawed ones, and just dropped ones.
 
         Args:
-            is_asked: Returns whether any rank may have such gradients. Then all that were ever dropped are returned, else none.
+            is_asked: Returns whether any rank may have such gradients. Then all that were ever dropped are returned.
         """
         strays, self._strays = self._strays, set()
-        if is_asked is not None:
-            strays.update(self._dropped())
-            if strays and not is_asked():
-                return []
+        if is_asked is not None and (candidates := strays.union(self._dropped())):
+            # A second backward pass may have reached a layer that thawed after the last bucket had left.
+            strays = candidates if is_asked() else {p for p in strays if p.grad is not None}
         return [p for p in self._outside if p in strays] if strays else []
 
     def _dropped(self) -> list[Tensor]:
