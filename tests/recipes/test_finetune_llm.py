@@ -131,7 +131,7 @@ def test_equal_files_are_divided_and_a_bad_one_ends_all_ranks(llama: str, tmp_pa
     def job(rank):
         path, watch = save_chats(tmp_path / f"{rank}.jsonl", range(18)), Watch()
         made = finetune(llama, path, "slow_link", 2, {"lr": None}, {"val_fraction": 0.02}, callbacks=[watch]).trainer
-        assert len(made.datamodule.val) == 2
+        assert (len(made.datamodule.train), len(made.datamodule.val)) == (16, 1)
         assert made.optimizers[0].defaults["lr"] == 1e-4
         with pytest.raises(ValueError, match=r"^rank 1 has --model.lr 0.2, not 0.1 as on rank 0"):
             finetune(llama, path, "slow_link", 2, {"lr": (0.1, 0.2)[rank]})
@@ -175,9 +175,11 @@ def test_sigterm_saves_and_the_same_run_continues_bit_for_bit(strategy, kind, lo
             run("stopped", stop=3 if rank else -1)
         return whole
 
+    # The tokens decide which rows are held out, and the last batch is filled.
+    epoch = {"slow_link": 19, "ddp": 18, "sharded": 21}[strategy]
     whole = on_ranks(stopped)
     for (prompts, weights), (rest, resumed) in zip(whole, on_ranks(lambda rank: run("stopped")), strict=True):
-        assert 19 < len(rest) < 38 == len(prompts)
+        assert epoch < len(rest) < 2 * epoch == len(prompts)
         assert rest == prompts[-len(rest) :]
         assert torch.equal(resumed, weights)
 
@@ -194,7 +196,7 @@ def test_another_run_is_not_resumed(llama: str, gpt2: str, chats: str, tmp_path:
         "--model.name": {"name": save_model(tmp_path / "other", seed=1)},
         "--model.lora 2, not 0": {"lora": 0},
         "--data.batch_size 4, not 2": {"batch_size": 2},
-        "other training examples": {"path": save_chats(tmp_path / "more.jsonl", range(1, 41))},
+        "other training examples": {"path": save_chats(tmp_path / "more.jsonl", range(2, 42))},
     }
     for said, change in changes.items():
         with pytest.raises(
