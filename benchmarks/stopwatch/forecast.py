@@ -1,6 +1,7 @@
 """``python -m benchmarks.stopwatch.forecast [JOB ...]``: the error of the speed that ``dopt simulate`` forecasts for two machines.
 
 For each seed, a trial of one epoch on one machine gives the forecast. Then the job is timed on one machine and on two.
+The limit, which is two machines without any link, shows what sharing one host costs them.
 It needs what ``python -m benchmarks.stopwatch`` needs, and also continues after an interruption. It has results of its own,
 since a trial can only be compared with runs on the same host.
 """
@@ -11,8 +12,9 @@ import argparse
 from statistics import median
 
 from benchmarks import tables
+from benchmarks.stopwatch import __main__ as stopwatch
 from benchmarks.stopwatch import cells, machines, report
-from benchmarks.stopwatch.fit import ALONE, TRIAL
+from benchmarks.stopwatch.fit import ALONE, LIMIT, TRIAL, Method
 from benchmarks.stopwatch.jobs import ALL_JOBS, LONG_ROUNDS
 from benchmarks.stopwatch.machines import Link
 from benchmarks.support import whole_runs
@@ -31,7 +33,7 @@ def forecast(command: str, steps: int, link: Link) -> whole_runs.Result:
 
 
 def measure(job: str, seed: int) -> whole_runs.Result:
-    """Run the three fits of a seed."""
+    """Run the fits of a seed."""
 
     def run(method: str, link: Link | None = None, steps: int = -1) -> whole_runs.Result:
         words = [job, method, "1", f"--seed={seed}", f"--max-steps={steps}"]
@@ -39,6 +41,7 @@ def measure(job: str, seed: int) -> whole_runs.Result:
 
     trial = run(TRIAL, steps=ALL_JOBS[job].batches)
     seconds = {"one": run(ALONE)["seconds"], "two": run(cells.OURS.name, LINKS[job])["seconds"]}
+    seconds["limit"] = stopwatch.measure(cells.Fit(job, Method(LIMIT), seed=seed))["seconds"]
     return forecast(trial["command"], ALL_JOBS[job].steps, LINKS[job]) | seconds
 
 
@@ -51,19 +54,22 @@ def errors() -> tables.Table:
         if results:
             expected = median(result["forecast"] for result in results)
             measured = median(result["one"] / result["two"] for result in results)
-            figures = [f"{expected:.2f}", f"{measured:.2f}", f"{expected / measured - 1:+.0%}", str(len(results))]
-            rows.append([ALL_JOBS[job].title, str(LINKS[job]), *figures])
-    columns = ["job", "link", "forecast speed", "measured speed", "error", "seeds"]
+            limit = median(result["one"] / result["limit"] for result in results)
+            figures = [f"{expected:.2f}", f"{measured:.2f}", f"{expected / measured - 1:+.0%}", f"{limit:.2f}"]
+            rows.append([ALL_JOBS[job].title, str(LINKS[job]), *figures, str(len(results))])
+    columns = ["job", "link", "forecast speed", "measured speed", "error", "speed of the limit", "seeds"]
     return tables.Table(columns, rows, f"{report.COMMAND}.forecast", report.HARDWARE, "medians over the seeds")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("jobs", nargs="*", metavar="JOB", default=list(ALL_JOBS), help=", ".join(ALL_JOBS))
-    for job in parser.parse_args().jobs:
+    jobs = parser.parse_args().jobs
+    for job in jobs:
         # The emulated machines cannot reach a model hub, so this fills the cache.
         ALL_JOBS[job].model()
-        for seed in cells.SEEDS:
+    for seed in cells.SEEDS:
+        for job in jobs:
             if (key := f"{job}, {seed}") not in whole_runs.read(RESULTS):
                 whole_runs.keep(RESULTS, {key: measure(job, seed)})
     print(errors().markdown())

@@ -64,6 +64,8 @@ class Tiny(torch.nn.Linear):
 @pytest.mark.slow
 def test_one_command_keeps_the_forecast_of_a_trial_beside_the_times(tmp_path, monkeypatch, request):
     def run(module, words, count, link):
+        if words[1] == fit.LIMIT:
+            return {"seconds": 50}
         if words[1] != fit.TRIAL:
             return {"seconds": 100 if (count, link) == (1, None) else 80}
         monkeypatch.setattr(sys, "argv", [module, *words, f"--json={tmp_path}/result.json"])
@@ -84,5 +86,5 @@ def test_one_command_keeps_the_forecast_of_a_trial_beside_the_times(tmp_path, mo
     results = whole_runs.read(forecast.RESULTS)
     assert len(results) == 3
     assert all("--parameters 10 --steps 12 --validate_every 12 " in result["command"] for result in results.values())
-    ((title, _, _, measured, _, seeds),) = forecast.errors().rows
-    assert (title, measured, seeds) == ("tiny", "1.25", "3")
+    ((title, _, _, measured, _, limit, seeds),) = forecast.errors().rows
+    assert (title, measured, limit, seeds) == ("tiny", "1.25", "2.00", "3")
