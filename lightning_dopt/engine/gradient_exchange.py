@@ -2,7 +2,7 @@
 
 Besides gradients, ranks exchange **flags**, one byte each, in one small all-reduce: for every rank whether its gradients are not
 finite, whether its set of parameters with a gradient has changed, whether it asks the others to agree on something (a write,
-for one), and whether it has a mask that the codec would fill; for every parameter whether any rank has a gradient. All ranks read
+for one), has gradients outside the plan, or has a mask that the codec would fill; for every parameter whether any rank has a gradient. All ranks read
 the same flags, so all give up the same steps and leave the same parameters without a gradient. The :class:`Mode` of a step says
 when the flags travel::
 
@@ -49,7 +49,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.flat.slots import Handover
 from lightning_dopt.plan import Plan
 
-_NONFINITE, _CHANGED, _ASKS, _MASKED = 1, 2, 4, 8
+_NONFINITE, _CHANGED, _ASKS, _MASKED, _STRAYS = 1, 2, 4, 8, 16
 """The bits of a rank's flag."""
 
 
@@ -141,12 +141,14 @@ class GradientExchange:
         """Returns the ranks' flags of the step before, which an accelerator has copied to the host meanwhile."""
         self.asks = False
         """Whether this rank asks all others to agree on something after this step."""
-        self.asks_as_they_leave: Callable[[], bool] = bool
-        """Returns the same for what shows only in the backward pass."""
         self.asked = False
         """Whether a rank has asked for that; the same on all ranks."""
-        self._has_request: Callable[[], bool] | None = None
-        """Reads the requests of the last exchange, if it has had room for any."""
+        self.has_strays: Callable[[], bool] = bool
+        """Returns after the backward passes whether this rank may have gradients that the plan lacks."""
+        self.expects_strays: Callable[[], bool] = bool
+        """Returns on all ranks whether that can happen. An alarm would leave too early for it, so flags are always sent."""
+        self._rank_flags: Tensor | None = None
+        """Those of the last exchange, if it has had any."""
         self.masks: MaskedGradients | None = None
         """Is set while a codec fills zeros and could be replaced. A step in which a rank has a mask then gets gradients of zero."""
         self.has_seen_mask = False
@@ -223,8 +225,7 @@ class GradientExchange:
     def _flags_changed(self, group: int) -> bool:
         """Whether this rank's flags differ from those of the last exchange."""
         (gradient,) = self.runners[group]
-        asks = self.asks or self.asks_as_they_leave()
-        return asks or bool(gradient.nonfinite) or gradient.present != self._agreed[group].present
+        return self.asks or bool(gradient.nonfinite) or gradient.present != self._agreed[group].present
 
     def close(self) -> None:
         """Take all hooks off the parameters."""
@@ -245,7 +246,7 @@ class GradientExchange:
         self.step = self.world.step = step
         names = self.groups[group]
         gradients = self.runners[group]
-        self._suspect = self._is_void = self._has_request = None
+        self._suspect = self._is_void = self._rank_flags = None
         self.guard.begin(group)
         if self._machine is not None:
             # The mean keeps the scale, and passes an overflow on to all ranks of the machine.
@@ -290,9 +291,9 @@ class GradientExchange:
         if self._suspect is not None:
             self.guard.show(group, *self._suspect, [self.parameters[name] for name in names])
 
-    def may_have_request(self) -> bool:
-        """Return whether a rank may have asked in the last exchange. Unlike :attr:`asked`, it waits for an accelerator."""
-        return self._has_request is None or self._has_request()
+    def may_have_strays(self) -> bool:
+        """Return whether :attr:`has_strays` may have held on any rank in the last exchange. It waits for an accelerator."""
+        return self._rank_flags is None or bool((self._rank_flags & _STRAYS).any())
 
     @property
     def can_average_early(self) -> bool:
@@ -405,7 +406,6 @@ class GradientExchange:
         gradient.send_rest()
         yield from gradient.wait_pending()
         if not gradient.alarm.raised:
-            self._has_request = bool
             return True
         pending = self._send_flags(group, gradient.nonfinite if self.guarded else None)
         yield from gradient.alarm.restore(gradient.runner.lanes[0].channel.world, gradient.runner.label)
@@ -489,8 +489,10 @@ class GradientExchange:
             agreed = self._agreed[group]
             if present != agreed.present:
                 rank_flags[self.world.rank] |= _CHANGED
-            if self.asks or self.asks_as_they_leave():
+            if self.asks:
                 rank_flags[self.world.rank] |= _ASKS
+            if self.has_strays():
+                rank_flags[self.world.rank] |= _STRAYS
             agreed.present = present
         if self.masks is not None and self.masks.names:
             rank_flags[self.world.rank] |= _MASKED
@@ -510,11 +512,12 @@ class GradientExchange:
         flags = received[: self.world.size]
         if not self.sends_requests:
             return flags
-        self._has_request = lambda: bool((flags & _ASKS).any())
+        self._rank_flags = flags
         if flags.is_cpu:
             rank_flags = flags.tolist()
             gradients = self.runners[group]
             quiet = not any(rank_flags) and len(gradients) == 1 and gradients[0].in_place
+            quiet = quiet and not self.expects_strays()
             self._agreed[group].watched_mode = Mode.QUIET if quiet else Mode.STREAMED
         else:
             rank_flags = self._earlier_flags()

@@ -68,7 +68,9 @@ class Steps(StepHooks):
         hooks = self._gradient_hooks
         hooks.close()
         # The news of a thawed layer travels with the gradients, so that other steps need no message for it.
-        driver.engine.gradient_exchange.asks_as_they_leave = lambda: self.replica.freezing.look()
+        exchange = driver.engine.gradient_exchange
+        exchange.has_strays = lambda: self.replica.freezing.look()
+        exchange.expects_strays = lambda: self.replica.freezing.may_thaw
         if not driver.idle:
             for position, names in enumerate(driver.index.groups):
                 record = partial(self._on_gradient, position)
@@ -131,7 +133,7 @@ class Steps(StepHooks):
         result = self.driver.wrap(ignore if backward is ignore else backward_and_note, optimizer)()
         self.replica.freezing.look()
         if not self.driver.idle:
-            self.replica.average_strays(self.driver.engine.gradient_exchange.may_have_request)
+            self.replica.average_strays(self.driver.engine.gradient_exchange.may_have_strays)
         return result
 
     def _note_update(self, optimizer: Optimizer) -> None:

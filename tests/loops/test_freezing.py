@@ -273,7 +273,7 @@ def a_layer_that_thaws_after_the_last_bucket_gets_the_mean(_):
                 model[0].requires_grad_(step < 3)
                 optimizer.zero_grad()
                 model(inputs).sum().backward()
-                if step == 12:
+                if step == 12 and dist.get_rank() == 0:
                     model[0].requires_grad_()(inputs).sum().backward()
 
             optimizer.step(closure)

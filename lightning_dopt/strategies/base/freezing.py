@@ -68,6 +68,11 @@ class Freezing:
         """Let weights count as trainable from now on."""
         self._decided |= dict.fromkeys(weights, True)
 
+    @property
+    def may_thaw(self) -> bool:
+        """Whether an optimizer could step a weight that the plan lacks."""
+        return bool(self._outside)
+
     def look(self) -> bool:
         """Find the weights that are being trained outside of the plan, and return whether there may be any."""
         if not self._outside:
@@ -81,16 +86,15 @@ class Freezing:
                     self._begin_to_alternate()
         return bool(self._strays)
 
-    def take_strays(self, is_asked: Callable[[], bool] | None) -> list[Tensor]:
+    def take_strays(self, on_any_rank: Callable[[], bool] | None) -> list[Tensor]:
         """Return the weights that may have gradients which the plan does not average: just thawed ones, and just dropped ones.
 
         Args:
-            is_asked: Returns whether any rank may have such gradients. Then all that were ever dropped are returned.
+            on_any_rank: Returns whether any rank may have such gradients. Then all that were ever dropped are returned.
         """
         strays, self._strays = self._strays, set()
-        if is_asked is not None and (candidates := strays.union(self._dropped())):
-            # A second backward pass may have reached a layer that thawed after the last bucket had left.
-            strays = candidates if is_asked() else {p for p in strays if p.grad is not None}
+        if on_any_rank is not None and (dropped := self._dropped()) and on_any_rank():
+            strays.update(dropped)
         return [p for p in self._outside if p in strays] if strays else []
 
     def _dropped(self) -> list[Tensor]:

@@ -140,9 +140,9 @@ class Replica:
             with self.freezing.as_planned():
                 self.driver.follow_optimizers(self.reconnect)
 
-    def average_strays(self, is_asked: Callable[[], bool] | None = None) -> None:
+    def average_strays(self, on_any_rank: Callable[[], bool] | None = None) -> None:
         """Give the ranks that must stay equal the mean of gradients that the plan lacks; see :meth:`Freezing.take_strays`."""
-        strays = self.freezing.take_strays(is_asked)
+        strays = self.freezing.take_strays(on_any_rank)
         if strays and (ranks := self.driver.safety_net.equal_ranks()) is not None:
             self.engine.run(average_gradients(strays, ranks, self.engine.all_runners[0].label))
 
