@@ -1,10 +1,10 @@
 """The part of a step before the optimizer: gradients are corrected, sent, and replaced by what comes back.
 
 Besides gradients, ranks exchange **flags**, one byte each, in one small all-reduce: for every rank whether its gradients are not
-finite, whether its set of parameters with a gradient has changed, whether it asks the others to agree on something (a write,
-for one), has gradients outside the plan, or has a mask that the codec would fill; for every parameter whether any rank has a gradient. All ranks read
-the same flags, so all give up the same steps and leave the same parameters without a gradient. The :class:`Mode` of a step says
-when the flags travel::
+finite, whether its set of parameters with a gradient has changed, whether it asks the others to agree on something (a write, for
+one), has gradients outside the plan, or has a mask that the codec would fill; for every parameter whether any rank has a
+gradient. All ranks read the same flags, so all give up the same steps and leave the same parameters without a gradient. The
+:class:`Mode` of a step says when the flags travel::
 
     FLAGS_FIRST   backward, scan            ─▶ flags ─▶ buckets ─▶ apply
     FLAGS_BEHIND  backward, scan            ─▶ buckets, flags   ─▶ apply
