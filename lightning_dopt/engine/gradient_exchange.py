@@ -148,7 +148,7 @@ class GradientExchange:
         self.expects_strays: Callable[[], bool] = bool
         """Returns on all ranks whether that can happen. An alarm would leave too early for it, so flags are always sent."""
         self._rank_flags: Tensor | None = None
-        """Those of the last exchange, if it has had any."""
+        """Those of the last exchange, if strays were expected. Only that step reads them."""
         self.masks: MaskedGradients | None = None
         """Is set while a codec fills zeros and could be replaced. A step in which a rank has a mask then gets gradients of zero."""
         self.has_seen_mask = False
@@ -512,12 +512,12 @@ class GradientExchange:
         flags = received[: self.world.size]
         if not self.sends_requests:
             return flags
-        self._rank_flags = flags
+        expects_strays = self.expects_strays()
+        self._rank_flags = flags if expects_strays else None
         if flags.is_cpu:
             rank_flags = flags.tolist()
             gradients = self.runners[group]
-            quiet = not any(rank_flags) and len(gradients) == 1 and gradients[0].in_place
-            quiet = quiet and not self.expects_strays()
+            quiet = not (expects_strays or any(rank_flags)) and len(gradients) == 1 and gradients[0].in_place
             self._agreed[group].watched_mode = Mode.QUIET if quiet else Mode.STREAMED
         else:
             rank_flags = self._earlier_flags()
