@@ -107,6 +107,9 @@ class Proposal:
                 continue
             reached = offer.reached
             if offer.step != self.step:
+                # It is a round old. The run would count on reading that the machine may never send.
+                if calendar is not None and calendar.knows_better(offer.site, offer.step):
+                    continue
                 report = replace(report, ends="")
                 reached = record.reached
             if offer.step_seconds > closing.SLACK * record.step_seconds > 0:

@@ -238,6 +238,11 @@ class Calendar:
             return {number}
         return {number} | {n for n, reader in self.readers.items() if reader.is_present and reader.data == own.data}
 
+    def knows_better(self, site: str, step: int) -> bool:
+        """Return whether a machine has reported since a step of this start, and has then fallen silent or started again."""
+        reader = self.readers.get(number_of(site))
+        return reader is not None and step < reader.seen and (reader.seen < self.step or reader.site != site)
+
     def _with_script(self, reports: Mapping[str, LoopReport]) -> Calendar:
         calendar = self
         for site, report in reports.items():

@@ -65,6 +65,11 @@ def test_another_machine_stores_the_mean_if_the_first_does_not(monkeypatch):
     assert not list(run.faults())
 
 
+@slow
+def test_a_late_change_does_not_count_the_reading_of_a_machine_that_has_lost_its_disk_since():
+    assert not list(Simulation(drawn(290)).faults())
+
+
 @pytest.mark.parametrize("of_run", [0, 60])
 def test_returning_models_count_by_the_samples_that_only_they_have_seen(of_run):
     samples, models = [10, 20, 30], [1.0, 5.0, -2.0]
