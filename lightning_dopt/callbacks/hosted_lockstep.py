@@ -18,7 +18,7 @@ from lightning_dopt.sites.features.outcome.observations import Observations, Rep
 from lightning_dopt.sites.features.outcome.verdict import Judge
 from lightning_dopt.strategies.hosted.metrics.best import copy_to_machines
 from lightning_dopt.strategies.machine.features.self_check import OBSERVED_PASSES, described
-from lightning_dopt.strategies.machine.samples import TRAINED, VALIDATED, SampleWatch
+from lightning_dopt.strategies.machine.samples import TRAINED, SampleWatch
 
 
 class LockstepCheck(Callback):
@@ -52,8 +52,7 @@ class LockstepCheck(Callback):
     @override
     def on_validation_end(self, trainer: Any, pl_module: LightningModule) -> None:
         if not (trainer.sanity_checking or self._own.has_validated):
-            self._samples.validation.switch(False)
-            report = replace(self._own.report, validation=frozenset(self._samples.validation.take(VALIDATED).tolist()))
+            report = replace(self._own.report, validation=frozenset(self._samples.take_validation().tolist()))
             self._own = replace(self._own, report=report, has_validated=True)
 
     def _after_last_hooks(self, original: Callable[[], None]) -> None:

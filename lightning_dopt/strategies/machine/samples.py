@@ -87,7 +87,9 @@ class SampleWatch:
         self.validation = SampleHashes(key, is_on=True)
         self.is_private = False
         """Whether the other machines must not learn hashes of these samples."""
-        self.validates = False
+        self.validates = self.reloads = False
+        self.validation_is_new = True
+        """Whether the samples of the present validation loaders have not been taken yet. The same on all ranks."""
         self._batches: list[int] = []
         self._loaders: WeakSet[Any] = WeakSet()
 
@@ -97,6 +99,10 @@ class SampleWatch:
         def process(original: Callable[[Any], Any], given: Any) -> Any:
             processed = original(given)
             loader = unwrapped(processed)
+            if trainer.validating and self.reloads:
+                self.take_validation()  # drops those of the sanity check
+                self.validation.switch(True)
+                self.validation_is_new = True
             if isinstance(loader, DataLoader) and loader.batch_sampler is not None:
                 hashes = self.validation if trainer.validating or trainer.sanity_checking else self.training
                 if hashes is self.training and isinstance(loader.dataset, IterableDataset):
@@ -109,10 +115,17 @@ class SampleWatch:
             return processed
 
         self.validates = trainer.enable_validation
+        self.reloads = trainer.reload_dataloaders_every_n_epochs > 0
         self.is_private = any(getattr(callback, "is_private", False) for callback in trainer.callbacks)
         if not self.is_private:
             wrap(patches, trainer.strategy, "process_dataloader", process)
             patches.callback(self._close)
+
+    def take_validation(self) -> Tensor:
+        """Return the lowest hashes of the present validation loaders, and hash these no more."""
+        self.validation_is_new = False
+        self.validation.switch(False)
+        return self.validation.take(VALIDATED)
 
     def first_samples(self, batch: Any, epoch: int) -> str | None:
         """Take a training batch. Hash the first samples: ``None`` until they are known, and empty if they tell nothing."""

@@ -120,6 +120,32 @@ def test_training_on_another_machines_validation_samples_is_found(tmp_path, monk
 
 
 @slow
+@pytest.mark.parametrize("event", [{"late": 12}, {"crash_at": 16}], ids=str)
+@pytest.mark.parametrize("split", ["walks forward", "rotates", "leaks"])
+def test_reloaded_loaders_end_a_machine_only_for_a_leak_within_an_epoch(tmp_path, split, event):
+    def script(machine):
+        class Reloads(Model):
+            def parts(self):
+                if split == "rotates":
+                    return torch.arange(256).roll(32 * self.current_epoch).split([224, 32])
+                end = 64 + 32 * self.current_epoch if split == "walks forward" else 256 + 32 * machine.number
+                return torch.arange(end + 32).split([end, 32])
+
+            def train_dataloader(self):
+                return data.DataLoader(data.TensorDataset(*rows(count=512)[self.parts()[0]]), 16)
+
+            def val_dataloader(self):
+                return data.DataLoader(data.TensorDataset(*rows(count=512)[self.parts()[1]]), 16)
+
+        seed_everything(0)
+        machine.trainer(max_epochs=8, reload_dataloaders_every_n_epochs=1, num_sanity_val_steps=2).fit(Reloads())
+
+    host, guest = hosted(script, tmp_path, check=False, **event)
+    assert (host.status, guest.status) == (0, int(split == "leaks"))
+    assert ("of the validation samples" in guest.said) == (split == "leaks")
+
+
+@slow
 def test_data_with_few_possible_values_are_no_leak(tmp_path):
     def bits(seed, count, number):
         inputs = rows(seed + number, count).tensors[0].sign()

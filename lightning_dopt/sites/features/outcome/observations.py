@@ -43,6 +43,8 @@ class Report:
     """The name under which it divides the epochs of these samples, if it does."""
     validation: frozenset[int] = frozenset()
     """The lowest hashes of its validation samples."""
+    validated_in: int = -1
+    """The epoch of these, if its loaders are reloaded. They may be training samples later, as in walk-forward validation."""
     record: str = ""
     """The hash of the record with which it has ended."""
     state: Mapping[str, str] = field(default_factory=dict)
@@ -80,6 +82,7 @@ class Report:
                 training=_numbers(given["training"]),
                 training_name=str(given["training_name"]),
                 validation=_numbers(given["validation"]),
+                validated_in=int(given.get("validated_in", -1)),
                 record=str(given["record"]),
                 state={name: str(value) for name, value in given["state"].items()},
                 findings={kind: _printable(line) for kind, line in given["findings"].items()},
@@ -94,6 +97,14 @@ class Report:
 
 
 @dataclass(frozen=True)
+class Split:
+    """The hashes that a machine has validated on in an epoch, and those that it had trained on by then."""
+
+    validation: frozenset[int]
+    trained: frozenset[int]
+
+
+@dataclass(frozen=True)
 class Observations:
     """All that a machine has observed so far."""
 
@@ -101,6 +112,8 @@ class Observations:
     epochs: Mapping[int, EpochRead] = field(default_factory=dict)
     trained: frozenset[int] = frozenset()
     """Many more hashes than in :attr:`Report.training`, among which the others' validation samples are sought."""
+    splits: Mapping[int, Split] = field(default_factory=dict)
+    """By epoch, if its loaders are reloaded."""
     learning_rate: float | None = None
     """The last learning rate, as a share of the highest."""
     validates: bool = False

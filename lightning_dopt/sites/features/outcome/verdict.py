@@ -11,6 +11,7 @@ from lightning_dopt.sites.features.outcome.observations import (
     SHARED_SAMPLES,
     Observations,
     Report,
+    Split,
 )
 
 LEAST_COVERAGE = 0.85
@@ -166,17 +167,21 @@ class Judge:
         # After a restart a machine trains before it knows its own validation samples, which would all seem to be foreign.
         if not other.validation or not own.trained or (own.validates and not own.has_validated):
             return
+        are_reloaded = own.splits and other.validated_in >= 0
+        split = own.splits.get(other.validated_in) if are_reloaded else Split(mine.validation, own.trained)
+        if split is None:
+            return
         self.verdict.leaked = self.verdict.leaked or 0.0
-        foreign = other.validation - mine.validation
+        foreign = other.validation - split.validation
         if not foreign:
             return
         # Data with few possible values repeat by themselves.
-        usual = len(mine.validation & own.trained) / max(len(mine.validation), 1)
-        leaked = foreign & own.trained
+        usual = len(split.validation & split.trained) / max(len(split.validation), 1)
+        leaked = foreign & split.trained
         if _is_leak(leaked, foreign, usual):
             self.leaked |= leaked
             self.verdict.leaked = max(self.verdict.leaked, len(leaked) / len(other.validation))
-            self._find("validation", leak_between(replace(mine, leaked=leaked), other))
+            self._find("validation", leak_between(replace(mine, validation=split.validation, leaked=leaked), other))
 
     def _judge_losses(self, reports: Sequence[Report]) -> None:
         """Find data that the others have outvoted. With Adam a machine pulls no harder if its own loss is high."""

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from statistics import fmean
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -23,7 +23,7 @@ from lightning_dopt.errors import RefusalError
 from lightning_dopt.lightning import rank_zero_warn
 from lightning_dopt.processes import launcher
 from lightning_dopt.sites.features.outcome.exchange import CheckExchange
-from lightning_dopt.sites.features.outcome.observations import OF_THE_RUN, SHARED_SAMPLES, EpochRead
+from lightning_dopt.sites.features.outcome.observations import OF_THE_RUN, SHARED_SAMPLES, EpochRead, Split
 from lightning_dopt.strategies.base.loop import TrainerLoop
 from lightning_dopt.strategies.machine.batches import BatchSums
 from lightning_dopt.strategies.machine.datasets import keyed_hash
@@ -37,11 +37,12 @@ from lightning_dopt_command.store.calendar import Calendar
 if TYPE_CHECKING:
     from lightning_dopt.strategies.machine.rounds import SiteRounds
 
+T = TypeVar("T")
 CHOSEN = 128
 """The number of samples that stand for an epoch."""
 OBSERVED_PASSES = 2.0
 """Passes over its data after which a machine has seen nearly all samples, and hashes no more."""
-KEPT_EPOCHS = 256
+KEPT_EPOCHS, KEPT_SPLITS = 256, 64
 LOSSES = 8
 """The number of batches over which the first and the last loss are averaged."""
 
@@ -49,6 +50,10 @@ LOSSES = 8
 def _lowest(parts: Iterable[Tensor], count: int) -> Tensor:
     distinct: Tensor = torch.unique(torch.cat([torch.zeros(0, dtype=torch.int64, device="cpu"), *parts]))
     return distinct[:count].clone()
+
+
+def _last(by_epoch: Mapping[int, T], count: int) -> dict[int, T]:
+    return dict(list(by_epoch.items())[-count:])
 
 
 def _allows_changes() -> bool:
@@ -87,7 +92,7 @@ class SelfCheck(Feature):
         self._samples.training.switch(True)
         self._has_first_samples = False
         self._of_the_run: dict[str, str] = {}
-        self._has_validated = False
+        self._validated: frozenset[int] = frozenset()
         self._highest_rate = self._last_rate = 0.0
         self._first_losses: list[float] = []
         self._last_losses: deque[float] = deque(maxlen=LOSSES)
@@ -184,14 +189,19 @@ class SelfCheck(Feature):
 
     def after_validation(self) -> None:
         """Note the end of a validation. Collective."""
-        if not self._has_validated:
-            self._has_validated = True
-            self._samples.validation.switch(False)
-            validated = _lowest(self._leader.gather(self._samples.validation.take(VALIDATED)), VALIDATED)
-            if self.exchange is not None:
-                self._report(validation=frozenset(validated.tolist()))
-                self._observe(has_validated=True)  # last, since another thread judges
+        if self._samples.validation_is_new:
+            taken = self._leader.gather(self._samples.take_validation())
+            self._validated = frozenset(_lowest(taken, VALIDATED).tolist())
         self.collect_samples()
+        if self.exchange is None:
+            return
+        own = self.exchange.own
+        report, splits = replace(own.report, validation=self._validated), own.splits
+        loop = self.rounds.loop
+        if isinstance(loop, TrainerLoop) and self._samples.reloads:
+            report = replace(report, validated_in=loop.trainer.current_epoch)
+            splits = _last({**splits, report.validated_in: Split(self._validated, own.trained)}, KEPT_SPLITS)
+        self._observe(report=report, splits=splits, has_validated=True)  # at once, since another thread judges
 
     def collect_samples(self) -> None:
         """Let the verdict follow the samples that all ranks have trained on. Collective."""
@@ -222,8 +232,9 @@ class SelfCheck(Feature):
         of_ranks = chosen.intersection(_lowest(self._leader.gather(read), CHOSEN).tolist())
         if self.exchange is None or not chosen:
             return
-        epochs = {**self.exchange.own.epochs, epoch: EpochRead(chosen, of_ranks, frozenset(readers))}
-        epochs = dict(list(epochs.items())[-KEPT_EPOCHS:])
+        epochs = _last(
+            {**self.exchange.own.epochs, epoch: EpochRead(chosen, of_ranks, frozenset(readers))}, KEPT_EPOCHS
+        )
         self._observe(epochs=epochs)
         self._report(read={number: part.read for number, part in epochs.items()}, training_name=data.name or "")
 
