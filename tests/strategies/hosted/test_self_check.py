@@ -120,7 +120,7 @@ def test_training_on_another_machines_validation_samples_is_found(tmp_path, monk
 
 
 @slow
-@pytest.mark.parametrize("event", [{"late": 12}, {"crash_at": 16}], ids=str)
+@pytest.mark.parametrize("event", [{"late": 18}, {"crash_at": 10, "saves_every": 1}], ids=str)
 @pytest.mark.parametrize("split", ["walks forward", "rotates", "leaks"])
 def test_reloaded_loaders_end_a_machine_only_for_a_leak_within_an_epoch(tmp_path, split, event):
     def script(machine):
@@ -132,13 +132,13 @@ def test_reloaded_loaders_end_a_machine_only_for_a_leak_within_an_epoch(tmp_path
                 return torch.arange(end + 32).split([end, 32])
 
             def train_dataloader(self):
-                return data.DataLoader(data.TensorDataset(*rows(count=512)[self.parts()[0]]), 16)
+                return data.DataLoader(data.TensorDataset(*rows(count=512)[self.parts()[0]]), 16, shuffle=True)
 
             def val_dataloader(self):
                 return data.DataLoader(data.TensorDataset(*rows(count=512)[self.parts()[1]]), 16)
 
         seed_everything(0)
-        machine.trainer(max_epochs=8, reload_dataloaders_every_n_epochs=1, num_sanity_val_steps=2).fit(Reloads())
+        machine.trainer(max_epochs=4, reload_dataloaders_every_n_epochs=1, num_sanity_val_steps=1).fit(Reloads())
 
     host, guest = hosted(script, tmp_path, check=False, **event)
     assert (host.status, guest.status) == (0, int(split == "leaks"))
