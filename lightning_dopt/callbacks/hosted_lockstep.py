@@ -35,6 +35,7 @@ class LockstepCheck(Callback):
         self._patches = ExitStack()
         self._samples.training.switch(True)  # workers read ahead before the first epoch
         self._samples.attach(trainer, self._patches)
+        self._samples.reloads = False  # all ranks have their first validation in the same epoch
         wrap(self._patches, trainer.strategy, "on_train_end", self._after_last_hooks)
 
     @override

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from functools import partial
+from itertools import product
 
 import pytest
 import torch
@@ -120,9 +121,17 @@ def test_training_on_another_machines_validation_samples_is_found(tmp_path, monk
 
 
 @slow
-@pytest.mark.parametrize("event", [{"late": 18}, {"crash_at": 10, "saves_every": 1}], ids=str)
-@pytest.mark.parametrize("split", ["walks forward", "rotates", "leaks"])
-def test_reloaded_loaders_end_a_machine_only_for_a_leak_within_an_epoch(tmp_path, split, event):
+@pytest.mark.parametrize(
+    ("split", "event", "of_guest"),
+    [
+        *product(["walks forward", "rotates", "leaks"], [{"late": 18}, {"crash_at": 10, "saves_every": 1}], [{}]),
+        ("walks forward", {}, {"limit_val_batches": 0}),
+        ("leaks", {}, {"limit_val_batches": 0}),
+        ("leaks", {}, {"check_val_every_n_epoch": 3}),
+    ],
+    ids=str,
+)
+def test_reloaded_loaders_end_a_machine_only_for_a_leak_within_an_epoch(tmp_path, split, event, of_guest):
     def script(machine):
         class Reloads(Model):
             def parts(self):
@@ -138,7 +147,8 @@ def test_reloaded_loaders_end_a_machine_only_for_a_leak_within_an_epoch(tmp_path
                 return data.DataLoader(data.TensorDataset(*rows(count=512)[self.parts()[1]]), 16)
 
         seed_everything(0)
-        machine.trainer(max_epochs=4, reload_dataloaders_every_n_epochs=1, num_sanity_val_steps=1).fit(Reloads())
+        options = {"max_epochs": 4, "reload_dataloaders_every_n_epochs": 1, "num_sanity_val_steps": 1}
+        machine.trainer(**options, **of_guest if machine.number else {}).fit(Reloads())
 
     host, guest = hosted(script, tmp_path, check=False, **event)
     assert (host.status, guest.status) == (0, int(split == "leaks"))

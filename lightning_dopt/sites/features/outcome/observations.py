@@ -98,7 +98,7 @@ class Report:
 
 @dataclass(frozen=True)
 class Split:
-    """The hashes that a machine has validated on in an epoch, and those that it had trained on by then."""
+    """The hashes that a machine had last validated on in an epoch, and all that it had trained on by then."""
 
     validation: frozenset[int]
     trained: frozenset[int]

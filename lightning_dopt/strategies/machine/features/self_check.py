@@ -193,23 +193,29 @@ class SelfCheck(Feature):
             taken = self._leader.gather(self._samples.take_validation())
             self._validated = frozenset(_lowest(taken, VALIDATED).tolist())
         self.collect_samples()
-        if self.exchange is None:
-            return
-        own = self.exchange.own
-        report, splits = replace(own.report, validation=self._validated), own.splits
-        loop = self.rounds.loop
-        if isinstance(loop, TrainerLoop) and self._samples.reloads:
-            report = replace(report, validated_in=loop.trainer.current_epoch)
-            splits = _last({**splits, report.validated_in: Split(self._validated, own.trained)}, KEPT_SPLITS)
-        self._observe(report=report, splits=splits, has_validated=True)  # at once, since another thread judges
+        if self.exchange is not None:
+            self._report(validation=self._validated, validated_in=self._epoch_of_loaders)
+            self._observe(has_validated=True)  # last, since another thread judges
 
     def collect_samples(self) -> None:
         """Let the verdict follow the samples that all ranks have trained on. Collective."""
         new = _lowest(self._leader.gather(self._samples.training.take(TRAINED)), TRAINED)
-        if self.exchange is not None and len(new):
-            trained = sorted(self.exchange.own.trained.union(new.tolist()))[:TRAINED]
-            self._observe(trained=frozenset(trained), validates=self._samples.validates)
-            self._report(training=frozenset(trained[:SHARED_SAMPLES]))
+        if self.exchange is None:
+            return
+        trained, splits = self.exchange.own.trained, self.exchange.own.splits
+        if len(new):
+            lowest = sorted(trained.union(new.tolist()))[:TRAINED]
+            trained = frozenset(lowest)
+            self._report(training=frozenset(lowest[:SHARED_SAMPLES]))
+        if (epoch := self._epoch_of_loaders) >= 0:
+            splits = _last({**splits, epoch: Split(self._validated, trained)}, KEPT_SPLITS)
+        self._observe(trained=trained, splits=splits, validates=self._samples.validates)
+
+    @property
+    def _epoch_of_loaders(self) -> int:
+        """See :attr:`Report.validated_in`."""
+        loop = self.rounds.loop
+        return loop.trainer.current_epoch if isinstance(loop, TrainerLoop) and self._samples.reloads else -1
 
     # ------------------------------------------------------------------ epochs
 
