@@ -156,6 +156,15 @@ def test_reloaded_loaders_end_a_machine_only_for_a_leak_within_an_epoch(tmp_path
 
 
 @slow
+def test_an_epoch_before_a_machines_first_validation_shows_no_leak(tmp_path):
+    def script(machine):
+        options = {"reload_dataloaders_every_n_epochs": 1, "check_val_every_n_epoch": 3 + machine.number}
+        return fit(machine, val=lambda _: data.DataLoader(data.Subset(rows(), range(32)), 8), max_epochs=4, **options)
+
+    assert checked(tmp_path, script)["findings"] == []
+
+
+@slow
 def test_data_with_few_possible_values_are_no_leak(tmp_path):
     def bits(seed, count, number):
         inputs = rows(seed + number, count).tensors[0].sign()

@@ -207,7 +207,8 @@ class SelfCheck(Feature):
             lowest = sorted(trained.union(new.tolist()))[:TRAINED]
             trained = frozenset(lowest)
             self._report(training=frozenset(lowest[:SHARED_SAMPLES]))
-        if (epoch := self._epoch_of_loaders) >= 0:
+        # Before its first validation, all validation samples would seem foreign to this machine.
+        if (epoch := self._epoch_of_loaders) >= 0 and (self._validated or not self._samples.validates):
             splits = _last({**splits, epoch: Split(self._validated, trained)}, KEPT_SPLITS)
         self._observe(trained=trained, splits=splits, validates=self._samples.validates)
 
