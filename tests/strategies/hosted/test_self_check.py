@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 from functools import partial
 from itertools import product
 
@@ -157,9 +158,15 @@ def test_reloaded_loaders_end_a_machine_only_for_a_leak_within_an_epoch(tmp_path
 
 @slow
 def test_an_epoch_before_a_machines_first_validation_shows_no_leak(tmp_path):
+    class Pauses(Model):
+        def on_train_epoch_start(self):
+            time.sleep(3 * (self.current_epoch == 4))  # so that the machines exchange before their last validation
+
     def script(machine):
         options = {"reload_dataloaders_every_n_epochs": 1, "check_val_every_n_epoch": 3 + machine.number}
-        return fit(machine, val=lambda _: data.DataLoader(data.Subset(rows(), range(32)), 8), max_epochs=4, **options)
+        return fit(
+            machine, Pauses, val=lambda _: data.DataLoader(data.Subset(rows(), range(32)), 8), max_epochs=5, **options
+        )
 
     assert checked(tmp_path, script)["findings"] == []
 

@@ -43,8 +43,6 @@ class Report:
     """The name under which it divides the epochs of these samples, if it does."""
     validation: frozenset[int] = frozenset()
     """The lowest hashes of its validation samples."""
-    validated_in: int = -1
-    """The epoch of these, if its loaders are reloaded. They may be training samples later, as in walk-forward validation."""
     record: str = ""
     """The hash of the record with which it has ended."""
     state: Mapping[str, str] = field(default_factory=dict)
@@ -62,6 +60,8 @@ class Report:
     """A name of its training data."""
     since: int = -1
     """The step from which it has been in the run with these data; -1 for the run's first machine."""
+    validated_in: int = -1
+    """The epoch of :attr:`validation`, if its loaders are reloaded. Walk-forward validation trains on them later."""
 
     def encode(self) -> bytes:
         """Return the content of its object in the store."""
