@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from benchmarks import tables
 from benchmarks.stopwatch import cells, machines, report
-from benchmarks.stopwatch.fit import LIMIT, TRIAL
-from benchmarks.stopwatch.jobs import ALL_JOBS
+from benchmarks.stopwatch.fit import LIMIT
+from benchmarks.stopwatch.jobs import JOBS
 from benchmarks.support import whole_runs
 
 
@@ -27,22 +27,21 @@ def _run(fit: cells.Fit) -> whole_runs.Result:
     words = [fit.job, fit.method.name, str(fit.method.setting), f"--seed={fit.seed}"]
     if fit.is_short:
         words.append(f"--max-steps={cells.SHORT}")
-    elif fit.method.name == TRIAL:
-        words.append(f"--max-steps={ALL_JOBS[fit.job].batches}")
     return machines.run("benchmarks.stopwatch.fit", words, fit.method.machines, fit.link)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("jobs", nargs="*", metavar="JOB", default=list(ALL_JOBS), help=", ".join(ALL_JOBS))
+    parser.add_argument("jobs", nargs="*", metavar="JOB", default=list(JOBS), help=", ".join(JOBS))
     given = parser.parse_args()
     for job in given.jobs:
         # The emulated machines cannot reach a model hub, so this fills the cache.
-        ALL_JOBS[job].model()
+        JOBS[job].model()
         for fit in cells.fits(job):
             if fit.result is None:
                 whole_runs.keep(cells.RESULTS, {fit.key: measure(fit)})
                 print(f"{fit.key}: {fit.result}", flush=True)
+        print(report.times(job).markdown())
     report.figure().savefig(report.IMAGE, dpi=130)
     tables.write()
 

@@ -7,8 +7,8 @@ from statistics import median
 from typing import NamedTuple
 
 from benchmarks import tables
-from benchmarks.stopwatch.fit import ALONE, DDP, HOOK, KEPT, LIMIT, TRIAL, Method
-from benchmarks.stopwatch.jobs import JOBS, LONG_ROUNDS
+from benchmarks.stopwatch.fit import ALONE, DDP, HOOK, KEPT, LIMIT, Method
+from benchmarks.stopwatch.jobs import JOBS, QUICK
 from benchmarks.stopwatch.machines import Link
 from benchmarks.support import whole_runs
 
@@ -24,13 +24,6 @@ SHORT = 4
 """The optimizer steps from which the time of DDP without a hook is extended on the slow link, where each takes seconds."""
 FAST, SLOW = LINKS = Link(1000), Link(50, 50)
 SEARCHED_ON = {DDP: FAST, HOOK: SLOW}
-MAIN_JOBS = ("llama", "resnet", "minilm")
-"""The jobs that the baselines run too."""
-
-
-def slow_link_of(job: str) -> Link:
-    """Return the link behind which a job is compared with one machine."""
-    return Link(1, 50) if job == LONG_ROUNDS else SLOW
 
 
 class Fit(NamedTuple):
@@ -77,7 +70,7 @@ def _extended(whole: whole_runs.Result, short: whole_runs.Result, steps: float) 
 
 def ratio(job: str, figure: str, method: Method, other: Method) -> float | None:
     """Return the median over the seeds of a figure of one method on the slow link, divided by that of another."""
-    above, below = (results(job, each, slow_link_of(job)) for each in (method, other))
+    above, below = results(job, method, SLOW), results(job, other, SLOW)
     ratios = [above[seed][figure] / below[seed][figure] for seed in above.keys() & below.keys()]
     return median(ratios) if ratios else None
 
@@ -120,12 +113,13 @@ def best(job: str, name: str) -> Method:
 def fits(job: str) -> Iterator[Fit]:
     """Yield the fits of a job. Those that a ratio compares follow each other. Each must run before the next is asked for."""
     for seed in SEEDS:
-        yield from (Fit(job, Method(name), seed=seed) for name in (TRIAL, ALONE, LIMIT))
-        yield Fit(job, OURS, slow_link_of(job), seed)
-        if job in MAIN_JOBS:
+        yield Fit(job, Method(ALONE), seed=seed)
+        yield Fit(job, Method(LIMIT), seed=seed)
+        yield Fit(job, OURS, SLOW, seed)
+        if job != QUICK:
             yield from search(job, HOOK)
             yield Fit(job, best(job, HOOK), SLOW, seed)
-    if job not in MAIN_JOBS:
+    if job == QUICK:
         return
     yield from search(job, DDP)
     for method in (*ADVISED, Method(KEPT), best(job, HOOK), best(job, DDP)):

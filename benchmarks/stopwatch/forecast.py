@@ -1,35 +1,79 @@
-"""The error of the speed that ``dopt simulate`` forecasts for two machines, from a trial of one epoch on one machine."""
+"""``python -m benchmarks.stopwatch.forecast [JOB ...]``: the error of the speed that ``dopt simulate`` forecasts for two machines.
+
+For each seed, a trial of one epoch on one machine gives the forecast. Then the job is timed on one machine and on two.
+The limit, which is two machines without any link, shows what sharing one host costs them.
+It needs what ``python -m benchmarks.stopwatch`` needs, and also continues after an interruption. It has results of its own,
+since a trial can only be compared with runs on the same host.
+"""
 
 from __future__ import annotations
 
+import argparse
 from statistics import median
 
 from benchmarks import tables
-from benchmarks.stopwatch import cells, report
+from benchmarks.stopwatch import __main__ as stopwatch
+from benchmarks.stopwatch import cells, machines, report
 from benchmarks.stopwatch.fit import ALONE, LIMIT, TRIAL, Method
-from benchmarks.stopwatch.jobs import ALL_JOBS
+from benchmarks.stopwatch.jobs import ALL_JOBS, LONG_ROUNDS
+from benchmarks.stopwatch.machines import Link
+from benchmarks.support import whole_runs
 from lightning_dopt.cli.simulate import simulate
 
+RESULTS = tables.RESULTS / "stopwatch_forecast.json"
+LINKS = dict.fromkeys(ALL_JOBS, cells.SLOW) | {LONG_ROUNDS: Link(1, 50)}
 
-def forecast(job: str, command: str) -> float:
-    """Return the speed on two machines, given the command that a trial has printed."""
+
+def forecast(command: str, steps: int, link: Link) -> whole_runs.Result:
+    """Return the speed and the rounds on two machines, given the command that a trial has printed."""
     _, _, *words = command.split()
-    link = cells.slow_link_of(job)
-    text = simulate([*words, f"--steps={ALL_JOBS[job].steps}", f"--mbit={link.mbit}", f"--ms={link.round_trip / 2}"])
-    return float(text.splitlines()[1].split()[1])
+    text = simulate([*words, f"--steps={steps}", f"--mbit={link.mbit}", f"--ms={link.round_trip / 2}"])
+    _, speed, round_steps, *_ = text.splitlines()[1].split()
+    return {"command": command, "forecast": float(speed), "round": int(round_steps)}
+
+
+def measure(job: str, seed: int) -> whole_runs.Result:
+    """Run the fits of a seed."""
+
+    def run(method: str, link: Link | None = None, steps: int = -1) -> whole_runs.Result:
+        words = [job, method, "1", f"--seed={seed}", f"--max-steps={steps}"]
+        return machines.run("benchmarks.stopwatch.fit", words, 1 if link is None else 2, link)
+
+    trial = run(TRIAL, steps=ALL_JOBS[job].batches)
+    seconds = {"one": run(ALONE)["seconds"], "two": run(cells.OURS.name, LINKS[job])["seconds"]}
+    seconds["limit"] = stopwatch.measure(cells.Fit(job, Method(LIMIT), seed=seed))["seconds"]
+    return forecast(trial["command"], ALL_JOBS[job].steps, LINKS[job]) | seconds
 
 
 def errors() -> tables.Table:
     """The forecast and the measured speed of each job that has run."""
+    stored = whole_runs.read(RESULTS)
     rows = []
     for job in ALL_JOBS:
-        link = cells.slow_link_of(job)
-        trials = cells.results(job, Method(TRIAL), link).values()
-        measured = cells.ratio(job, "seconds", Method(ALONE), cells.OURS)
-        limit = cells.ratio(job, "seconds", Method(ALONE), Method(LIMIT))
-        if trials and measured and limit:
-            expected = median(forecast(job, trial["command"]) for trial in trials)
+        results = [stored[key] for seed in cells.SEEDS if (key := f"{job}, {seed}") in stored]
+        if results:
+            expected = median(result["forecast"] for result in results)
+            measured = median(result["one"] / result["two"] for result in results)
+            limit = median(result["one"] / result["limit"] for result in results)
             figures = [f"{expected:.2f}", f"{measured:.2f}", f"{expected / measured - 1:+.0%}", f"{limit:.2f}"]
-            rows.append([ALL_JOBS[job].title, str(link.mbit), *figures, str(len(trials))])
-    columns = ["job", "Mbit/s", "forecast speed", "measured speed", "error", "speed of the limit", "seeds"]
-    return tables.Table(columns, rows, report.COMMAND, report.HARDWARE, "medians over the seeds")
+            rows.append([ALL_JOBS[job].title, str(LINKS[job]), *figures, str(len(results))])
+    columns = ["job", "link", "forecast speed", "measured speed", "error", "speed of the limit", "seeds"]
+    return tables.Table(columns, rows, f"{report.COMMAND}.forecast", report.HARDWARE, "medians over the seeds")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("jobs", nargs="*", metavar="JOB", default=list(ALL_JOBS), help=", ".join(ALL_JOBS))
+    jobs = parser.parse_args().jobs
+    for job in jobs:
+        # The emulated machines cannot reach a model hub, so this fills the cache.
+        ALL_JOBS[job].model()
+    for seed in cells.SEEDS:
+        for job in jobs:
+            if (key := f"{job}, {seed}") not in whole_runs.read(RESULTS):
+                whole_runs.keep(RESULTS, {key: measure(job, seed)})
+    print(errors().markdown())
+
+
+if __name__ == "__main__":
+    main()

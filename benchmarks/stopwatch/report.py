@@ -7,7 +7,7 @@ from typing import Any
 
 from benchmarks import tables
 from benchmarks.stopwatch import cells
-from benchmarks.stopwatch.cells import ADVISED, LINKS, MAIN_JOBS, OURS, SLOW
+from benchmarks.stopwatch.cells import ADVISED, LINKS, OURS, SLOW
 from benchmarks.stopwatch.fit import ALONE, DDP, HOOK, KEPT, LIMIT, Method
 from benchmarks.stopwatch.jobs import JOBS, QUICK
 from benchmarks.stopwatch.machines import Link
@@ -16,6 +16,7 @@ from benchmarks.support import whole_runs
 COMMAND = "python -m benchmarks.stopwatch"
 HARDWARE = "two emulated machines, each with one core of an AMD EPYC or an Intel Xeon"
 IMAGE = tables.DOCS / "images" / "stopwatch.png"
+MAIN_JOBS = ("llama", "resnet", "minilm")
 _MISSING = "not measured"
 
 

@@ -10,10 +10,9 @@ import torch
 
 from benchmarks.fine_tuning.models import Data
 from benchmarks.stopwatch import cells, fit, forecast, jobs, machines
-from benchmarks.stopwatch.__main__ import measure
 from benchmarks.stopwatch.cells import FAST, OURS, SLOW, Fit
 from benchmarks.stopwatch.fit import ALONE, DDP, HOOK, Method
-from benchmarks.stopwatch.jobs import JOBS, QUICK
+from benchmarks.stopwatch.jobs import JOBS
 from benchmarks.support import whole_runs
 
 JOB = "resnet"
@@ -63,7 +62,7 @@ class Tiny(torch.nn.Linear):
 
 
 @pytest.mark.slow
-def test_the_forecast_of_a_trial_stands_beside_the_times(tmp_path, monkeypatch, request):
+def test_one_command_keeps_the_forecast_of_a_trial_beside_the_times(tmp_path, monkeypatch, request):
     def run(module, words, count, link):
         if words[1] == fit.LIMIT:
             return {"seconds": 50}
@@ -75,16 +74,17 @@ def test_the_forecast_of_a_trial_stands_beside_the_times(tmp_path, monkeypatch, 
 
     samples = list(torch.ones(48, 4))
     tiny = jobs.Job("tiny", lambda: Tiny(4, 2), lambda: Data(samples, samples), 1e-3, batch_size=4, batches=12)
-    monkeypatch.setitem(jobs.ALL_JOBS, QUICK, tiny)
+    monkeypatch.setitem(jobs.ALL_JOBS, JOB, tiny)
     monkeypatch.setattr(machines, "run", run)
+    monkeypatch.setattr(forecast, "RESULTS", tmp_path / "forecast.json")
+    monkeypatch.setattr(sys, "argv", ["forecast", JOB])
     # Other tests silence Lightning.
     logger = logging.getLogger("lightning.pytorch")
     request.addfinalizer(partial(logger.setLevel, logger.level))
     logger.setLevel(logging.INFO)
-    for each in cells.fits(QUICK):
-        whole_runs.keep(cells.RESULTS, {each.key: measure(each)})
-    trials = cells.results(QUICK, Method(fit.TRIAL), SLOW).values()
-    assert len(trials) == 3
-    assert all("--parameters 10 --steps 12 --validate_every 12 " in trial["command"] for trial in trials)
+    forecast.main()
+    results = whole_runs.read(forecast.RESULTS)
+    assert len(results) == 3
+    assert all("--parameters 10 --steps 12 --validate_every 12 " in result["command"] for result in results.values())
     ((title, _, _, measured, _, limit, seeds),) = forecast.errors().rows
     assert (title, measured, limit, seeds) == ("tiny", "1.25", "2.00", "3")
