@@ -1,7 +1,7 @@
 """``python -m benchmarks.stopwatch.forecast [JOB ...]``: the error of the speed that ``dopt simulate`` forecasts for two machines.
 
 For each seed, a trial of one epoch on one machine gives the forecast. Then the job is timed on one machine and on two.
-The limit, which is two machines without any link, shows what sharing one host costs them.
+With the first seed, the limit, which is two machines without any link, shows what sharing one host costs them.
 It needs what ``python -m benchmarks.stopwatch`` needs, and also continues after an interruption. It has results of its own,
 since a trial can only be compared with runs on the same host.
 """
@@ -9,6 +9,7 @@ since a trial can only be compared with runs on the same host.
 from __future__ import annotations
 
 import argparse
+import functools
 from statistics import median
 
 from benchmarks import tables
@@ -22,14 +23,17 @@ from lightning_dopt.cli.simulate import simulate
 
 RESULTS = tables.RESULTS / "stopwatch_forecast.json"
 LINKS = dict.fromkeys(ALL_JOBS, cells.SLOW) | {LONG_ROUNDS: Link(1, 50)}
+HARDWARE = "two emulated machines, each with one core of a shared AMD EPYC"
+_WITHOUT_EXCHANGE = ("--mbit=1e6", "--ms=0", "--round_seconds=0", "--checkpoint_seconds=0")
 
 
-def forecast(command: str, steps: int, link: Link) -> whole_runs.Result:
-    """Return the speed and the rounds on two machines, given the command that a trial has printed."""
+@functools.cache
+def forecast(job: str, command: str, *options: str) -> float:
+    """Return the speed on two machines, given the command that a trial has printed."""
     _, _, *words = command.split()
-    text = simulate([*words, f"--steps={steps}", f"--mbit={link.mbit}", f"--ms={link.round_trip / 2}"])
-    _, speed, round_steps, *_ = text.splitlines()[1].split()
-    return {"command": command, "forecast": float(speed), "round": int(round_steps)}
+    link = LINKS[job]
+    words += [f"--steps={ALL_JOBS[job].steps}", f"--mbit={link.mbit}", f"--ms={link.round_trip / 2}", *options]
+    return float(simulate(words).splitlines()[1].split()[1])
 
 
 def measure(job: str, seed: int) -> whole_runs.Result:
@@ -39,10 +43,17 @@ def measure(job: str, seed: int) -> whole_runs.Result:
         words = [job, method, "1", f"--seed={seed}", f"--max-steps={steps}"]
         return machines.run("benchmarks.stopwatch.fit", words, 1 if link is None else 2, link)
 
-    trial = run(TRIAL, steps=ALL_JOBS[job].batches)
-    seconds = {"one": run(ALONE)["seconds"], "two": run(cells.OURS.name, LINKS[job])["seconds"]}
-    seconds["limit"] = stopwatch.measure(cells.Fit(job, Method(LIMIT), seed=seed))["seconds"]
-    return forecast(trial["command"], ALL_JOBS[job].steps, LINKS[job]) | seconds
+    result = {"command": run(TRIAL, steps=ALL_JOBS[job].batches)["command"], "one": run(ALONE)["seconds"]}
+    if seed == cells.SEEDS[0]:
+        result["limit"] = stopwatch.measure(cells.Fit(job, Method(LIMIT), seed=seed))["seconds"]
+    return result | {"two": run(cells.OURS.name, LINKS[job])["seconds"]}
+
+
+def _error_from_the_limit(job: str, result: whole_runs.Result) -> float:
+    """Return the error of the speed if the measured limit takes the place of the forecast's computing."""
+    command = result["command"]
+    exchanging = 1 / forecast(job, command) - 1 / forecast(job, command, *_WITHOUT_EXCHANGE)
+    return float(result["two"] / (result["limit"] + exchanging * result["one"]) - 1)
 
 
 def errors() -> tables.Table:
@@ -52,13 +63,15 @@ def errors() -> tables.Table:
     for job in ALL_JOBS:
         results = [stored[key] for seed in cells.SEEDS if (key := f"{job}, {seed}") in stored]
         if results:
-            expected = median(result["forecast"] for result in results)
+            first = results[0]
+            expected = median(forecast(job, result["command"]) for result in results)
             measured = median(result["one"] / result["two"] for result in results)
-            limit = median(result["one"] / result["limit"] for result in results)
-            figures = [f"{expected:.2f}", f"{measured:.2f}", f"{expected / measured - 1:+.0%}", f"{limit:.2f}"]
-            rows.append([ALL_JOBS[job].title, str(LINKS[job]), *figures, str(len(results))])
-    columns = ["job", "link", "forecast speed", "measured speed", "error", "speed of the limit", "seeds"]
-    return tables.Table(columns, rows, f"{report.COMMAND}.forecast", report.HARDWARE, "medians over the seeds")
+            figures = [f"{expected:.2f}", f"{measured:.2f} ({len(results)})", f"{expected / measured - 1:+.0%}"]
+            of_limit = [f"{first['one'] / first['limit']:.2f}", f"{_error_from_the_limit(job, first):+.0%}"]
+            rows.append([ALL_JOBS[job].title, *figures, *of_limit])
+    columns = ["job", "forecast", "measured", "error", "the limit", "error, given the limit"]
+    spread = "medians, with the number of seeds in brackets; the last two columns have the first seed"
+    return tables.Table(columns, rows, f"{report.COMMAND}.forecast", HARDWARE, spread)
 
 
 def main() -> None:

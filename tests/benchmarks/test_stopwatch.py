@@ -86,5 +86,15 @@ def test_one_command_keeps_the_forecast_of_a_trial_beside_the_times(tmp_path, mo
     results = whole_runs.read(forecast.RESULTS)
     assert len(results) == 3
     assert all("--parameters 10 --steps 12 --validate_every 12 " in result["command"] for result in results.values())
-    ((title, _, _, measured, _, limit, seeds),) = forecast.errors().rows
-    assert (title, measured, limit, seeds) == ("tiny", "1.25", "2.00", "3")
+    ((title, _, measured, _, limit, _),) = forecast.errors().rows
+    assert (title, measured, limit) == ("tiny", "1.25 (3)", "2.00")
+
+
+@pytest.mark.slow
+def test_a_shared_host_is_no_error_given_the_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr(forecast, "RESULTS", tmp_path / "forecast.json")
+    command = "dopt simulate slow_link -n 2 --parameters 1000 --batch_seconds 10"
+    whole_runs.keep(forecast.RESULTS, {f"{JOB}, 1": {"command": command, "one": 1200, "limit": 900, "two": 903}})
+    ((*_, error, _, given_the_limit),) = forecast.errors().rows
+    assert float(error[:-1]) == pytest.approx(50, abs=1)
+    assert float(given_the_limit[:-1]) == pytest.approx(0, abs=1)
