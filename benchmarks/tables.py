@@ -40,6 +40,7 @@ COMPUTED = {
     "second_machine_unseen": "benchmarks.second_machine.report:unseen",
     "blocks": "benchmarks.fine_tuning.blocks:table",
     "further_fine_tunes": "benchmarks.fine_tuning.report:further",
+    "forecast_errors": "benchmarks.stopwatch.forecast:errors",
     "gossip_risks": "benchmarks.same_loss.gossip_risks:table",
     "finetune_split": "benchmarks.recipes.split:table",
 }

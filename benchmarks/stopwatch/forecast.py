@@ -57,7 +57,12 @@ def _error_from_the_limit(job: str, result: whole_runs.Result) -> float:
 
 
 def errors() -> tables.Table:
-    """The forecast and the measured speed of each job that has run."""
+    """The speed on two machines against one, as forecast from a trial of one epoch, and as measured.
+
+    The link has 50 Mbit/s and round trips of 50 ms; the job with long rounds has 1 Mbit/s and six epochs. The last two jobs had
+    no part in making the forecast. The limit is two fits with half the batch that run at once and never talk. The last column
+    keeps the forecast's time for exchanging, and takes the time of computing from the limit.
+    """
     stored = whole_runs.read(RESULTS)
     rows = []
     for job in ALL_JOBS:
