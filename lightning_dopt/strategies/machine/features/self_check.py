@@ -208,7 +208,8 @@ class SelfCheck(Feature):
             trained = frozenset(lowest)
             self._report(training=frozenset(lowest[:SHARED_SAMPLES]))
         # Before its first validation, all validation samples would seem foreign to this machine.
-        if (epoch := self._epoch_of_loaders) >= 0 and (self._validated or not self._samples.validates):
+        awaits_validation = self._samples.validates and self._samples.validation_is_new
+        if (epoch := self._epoch_of_loaders) >= 0 and not awaits_validation:
             splits = _last({**splits, epoch: Split(self._validated, trained)}, KEPT_SPLITS)
         self._observe(trained=trained, splits=splits, validates=self._samples.validates)
 
