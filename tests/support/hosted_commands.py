@@ -70,7 +70,8 @@ class Machines:
         (folder / "hidden" / "torch.py").write_text("raise ImportError('this machine has no torch')")
 
     def start(self, *words, variables=None, setting="", **options):
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith("DOPT_")}
+        # The seed_everything of an earlier test would seed these scripts too.
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("DOPT_", "PL_"))}
         environment = inherited | {"PYTHONPATH": f"{self.folder / 'hidden'}:{ROOT}"} | (variables or {})
         program = ["-c", f"import sys, lightning_dopt_command as dopt\n{setting}\ndopt.main()", *map(str, words)]
         log = self.folder / f"log{len(self.started)}"
