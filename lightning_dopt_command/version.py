@@ -1,3 +1,3 @@
 """The version of ``lightning_dopt``, where ``dopt --version`` finds it without torch."""
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
