@@ -1,6 +1,8 @@
 """Validation under a launcher covers the data of all machines, and the best checkpoint is the same on each."""
 
+import os
 import time
+from pathlib import Path
 
 import pytest
 import torch
@@ -256,12 +258,23 @@ class Recorded(Net):
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": self.plateau, "monitor": "val_loss"}}
 
 
+class BothAlive(Callback):
+    """A validation before the first round covers only the machines that have shown a heartbeat by then."""
+
+    def on_train_batch_start(self, trainer, *_):
+        if trainer.global_step:
+            return
+        alive = Path(os.environ["DOPT_STORE"], roster.ALIVE)
+        while not (any(alive.glob("0-*")) and any(alive.glob("1-*"))):
+            time.sleep(0.01)
+
+
 @pytest.mark.parametrize("slower", [1, 3])
 def test_frequent_validations_score_the_shared_model_and_are_no_plateau(tmp_path, slower):
     def script(machine):
         module = Recorded()
         saver = ModelCheckpoint("saved", monitor="val_loss")
-        callbacks = [saver, EarlyStopping("val_loss", patience=1)]
+        callbacks = [saver, EarlyStopping("val_loss", patience=1), BothAlive()]
         trainer = machine.trainer(callbacks, max_epochs=8, strategy=SlowLinkStrategy(12, fragments=1))
         trainer.fit(module, loader(16, 5 * machine.number), loader(16, 5 * machine.number))
         saved = torch.load(saver.best_model_path, weights_only=False)["state_dict"]
