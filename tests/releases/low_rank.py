@@ -22,7 +22,8 @@ from tests.support.trainer_tools import trainer
 
 FILE = FROZEN / "0.4.0" / "low_rank.zip"
 FILE_OF_SVD = FROZEN / "0.5.0" / "low_rank.zip"
-FILES_OF_DIAGONAL = {release: FROZEN / release / "low_rank.zip" for release in ("0.6.0", "0.7.0", "0.8.0", "0.9.0")}
+WITH_DIAGONAL = ("0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0")
+FILES_OF_DIAGONAL = {release: FROZEN / release / "low_rank.zip" for release in WITH_DIAGONAL}
 SAVED, STEPS = 5, 7
 METHODS = {
     "crnet": "crnet",

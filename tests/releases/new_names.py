@@ -1,10 +1,9 @@
 """Runs on several nodes: the names that 0.7.0 has added, and rounds that tell latency from bandwidth.
 
 In those of 0.8.0, the devices of a node divide the codec and the outer step. In those of 0.9.0, Adam takes longer steps.
+In those of 0.10.0, these steps have a limit.
 """
 
-import json
-import zipfile
 from functools import partial
 
 import lightning_dopt as dopt
@@ -14,7 +13,7 @@ from tests.releases.servers import ADAM, ByHand, WithTables, with_trainer
 from tests.releases.shares import FAR, behind
 from tests.releases.two_nodes import with_attach
 
-FILES = {release: FROZEN / release / "new_names.zip" for release in ("0.7.0", "0.8.0", "0.9.0")}
+FILES = {release: FROZEN / release / "new_names.zip" for release in ("0.7.0", "0.8.0", "0.9.0", "0.10.0")}
 
 
 def adaptive(**options):
@@ -39,10 +38,3 @@ RUNS = TWO_BY_TWO | FOUR_BY_ONE
 
 train = partial(servers.train, layouts={2: TWO_BY_TWO, 1: FOUR_BY_ONE})
 files = partial(servers.files, train=train)
-
-
-def beginnings(folder):
-    """Resume the runs of 0.9.0, and return what each rank has had at its first batch."""
-    zipfile.ZipFile(FILES["0.9.0"]).extractall(folder)
-    ranks = [{name: found["beginning"] for name, found in results.items()} for results in train(folder, resume=True)]
-    return {"beginnings.json": json.dumps({"0.9.0/new_names": ranks})}

@@ -1,7 +1,5 @@
-"""Runs of 0.9.0 on four machines, whose modules have a schedule, adapters, a high momentum, or a hook that drops a buffer."""
+"""Runs on four machines, whose modules have a schedule, adapters, a high momentum, or a hook that drops a buffer."""
 
-import json
-import zipfile
 from functools import partial
 
 import torch
@@ -13,8 +11,7 @@ from tests.releases.families import Net
 from tests.releases.fine_tunes import WithAdapters
 from tests.releases.servers import with_trainer
 
-FILE = FROZEN / "0.9.0" / "own_parts.zip"
-BEGINNINGS = FILE.with_name("own_parts_beginnings.zip")
+FILES = {release: FROZEN / release / "own_parts.zip" for release in ("0.9.0", "0.10.0")}
 
 
 class Scheduled(Net):
@@ -57,10 +54,3 @@ RUNS = {
 
 train = partial(servers.train, layouts={2: {}, 1: RUNS})
 files = partial(servers.files, train=train)
-
-
-def beginnings(folder):
-    """Resume the runs, and return what each rank has had at its first batch."""
-    zipfile.ZipFile(FILE).extractall(folder)
-    ranks = [{name: found["beginning"] for name, found in results.items()} for results in train(folder, resume=True)]
-    return {"beginnings.json": json.dumps({"0.9.0/own_parts": ranks})}

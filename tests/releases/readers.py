@@ -18,7 +18,7 @@ from tests.support.image_folders import encoded_images, write_tar
 from tests.support.tiny_lm import tokenizer, transformers
 from tests.support.trainer_tools import flat, on_ranks, trainer
 
-FILES = {release: FROZEN / release / "readers.zip" for release in ("0.7.0", "0.8.0", "0.9.0")}
+FILES = {release: FROZEN / release / "readers.zip" for release in ("0.7.0", "0.8.0", "0.9.0", "0.10.0")}
 IMAGES = {
     "plain": "set",
     "lists": "set/images",
@@ -34,7 +34,7 @@ RUNS = IMAGES | CHATS | LABELED
 REFUSED = ("columns", "delta")
 """The inputs on which 0.8.0 begins no run."""
 NAMES = {"0.7.0": list(RUNS), "0.8.0": [name for name in RUNS if name not in REFUSED]}
-NAMES["0.9.0"] = NAMES["0.8.0"]
+NAMES["0.9.0"] = NAMES["0.10.0"] = NAMES["0.8.0"]
 SAVED, STEPS = 1, 3
 
 

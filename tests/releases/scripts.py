@@ -1,6 +1,7 @@
 """Hosted runs from format 2 on, interrupted in the middle, with the folders of both machines: of ``slow_link``, and of fixed ranks.
 
 The two machines of ``slow_link`` have different data, and the second is slower. ``0.7.0`` has the buckets of format 6.
+``0.10.0`` has those of format 8, with the run's own seed and checkpoints of format 10.
 0.8.0 has written ``format2_script``, ``format3_compiled`` and ``format3_ordered``, with its ``FORMAT`` set to that number.
 """
 
@@ -15,6 +16,7 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from lightning_dopt import __version__
 from lightning_dopt.callbacks import LowRank
 from lightning_dopt.export import export_checkpoint
 from lightning_dopt.sites.model import read_model
@@ -132,5 +134,6 @@ def fixed_ranks_files(folder):
 def main():
     """Write the frozen runs that do not exist yet, with the installed package."""
     freeze(archive(f"format{FORMAT}"), slow_link_files)
+    freeze(archive(__version__), slow_link_files)
     freeze(archive(f"format{FORMAT}_target"), partial(slow_link_files, make=WithTarget))
     freeze(archive(f"format{FORMAT}_fixed_ranks"), fixed_ranks_files)

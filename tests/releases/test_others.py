@@ -22,10 +22,8 @@ LOW_RANK += [pytest.param(file, "diagonal", {}, id=f"diagonal-{v}") for v, file 
 ON_SEVERAL_NODES = [pytest.param(runs, runs.FILE, id=runs.FILE.parent.name) for runs in (two_nodes, servers, shares)]
 ON_SEVERAL_NODES += [pytest.param(new_names, file, id=v) for v, file in new_names.FILES.items()]
 ON_SEVERAL_NODES += [pytest.param(fine_tunes, file, id=f"fine-tunes-{v}") for v, file in fine_tunes.FILES.items()]
-ON_SEVERAL_NODES += [
-    pytest.param(removed, removed.FILE, id="removed"),
-    pytest.param(own_parts, own_parts.FILE, id="own parts"),
-]
+ON_SEVERAL_NODES += [pytest.param(own_parts, file, id=f"own-parts-{v}") for v, file in own_parts.FILES.items()]
+ON_SEVERAL_NODES += [pytest.param(removed, removed.FILE, id="removed")]
 BEGINNINGS = {}
 """What each rank had at the first batch when a release resumed these runs, and the batches that it took."""
 for file in FROZEN.glob("*/*beginnings.zip"):
@@ -37,6 +35,8 @@ WITH_PRESENT_RULES = {
     "0.8.0/fine_tunes": (),
     "0.8.0/removed": removed.FOUR_BY_ONE,
     "0.9.0/new_names": LONGER_STEPS,
+    "0.10.0/new_names": (),
+    "0.10.0/own_parts": (),
 }
 """The archives with runs that must end at their stored weights, and the runs in them that need not."""
 BY_PROCESSOR = {"attach_fast_gossip": 2e-4}

@@ -29,13 +29,14 @@ def train(release, folder, resume):
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", ["0.8.0", "0.9.0"])
-def test_a_run_that_held_out_by_count_continues_without_a_mark_and_scores_no_trained_row(release, tmp_path):
+@pytest.mark.parametrize("release", ["0.8.0", "0.9.0", "0.10.0"])
+def test_a_run_since_0_8_continues_without_a_mark_and_scores_no_trained_row(release, tmp_path):
     ranks = train(release, tmp_path, resume=True)
     zipfile.ZipFile(readers.FILES[release]).extractall(tmp_path)  # a fit replaces its checkpoint
     for results, stored in zip(ranks, json.loads((tmp_path / "results.json").read_text()), strict=True):
         for name, result in results.items():
             is_same = result["trained"] == stored[name]["trained"]
+            assert is_same or release != "0.10.0", "it holds out by today's rule"
             assert result["classes"] == stored[name]["classes"], name
             assert set(result["held out"]) <= set(stored[name]["held out"]), name
             assert (result["start"]["mark"], result["lines"]) == (None, int(not is_same and results is ranks[0])), name

@@ -206,6 +206,7 @@ def test_a_machine_is_refused_if_one_of_an_earlier_release_closes_its_rounds(mon
         ("format7_target", scripts.WithTarget),
         ("format8", scripts.Regression),
         ("format8_target", scripts.WithTarget),
+        ("0.10.0", scripts.Regression),
     ],
 )
 def test_a_hosted_script_is_exported_and_resumes_from_its_machines_checkpoints(name, make, tmp_path):
@@ -221,7 +222,9 @@ def test_a_hosted_script_is_exported_and_resumes_from_its_machines_checkpoints(n
         assert outcome.result[1] == scripts.EPOCHS
         assert "script has changed" not in outcome.said
     torch.testing.assert_close(host.result[0], other.result[0], rtol=0, atol=0)
-    assert ("is of an earlier release" in host.said + other.said) == (not name.startswith(f"format{log.FORMAT}"))
+    assert ("is of an earlier release" in host.said + other.said) == (
+        not name.startswith((f"format{log.FORMAT}", "0.10.0"))
+    )
     manifest, records = stored_run(tmp_path / "objects")
     assert manifest["format"] == log.FORMAT
     assert records[-1].ends_run
