@@ -63,6 +63,8 @@ def measured(row, subject, rank, folder):
         return flat(ROWS[row].work(run)), run.seen
 
 
+ABORTED = "another rank has aborted"
+"""Asynchronous ranks do not wait for each other, so the refusal of a quicker one can end a rank before its own."""
 _OF_DDP = {}
 """The results of DDP on this rank, which serve all strategies."""
 
@@ -77,6 +79,10 @@ def work(world, row, name, folder):
         peer["weights"], peer["seen"] = measured(row, subject.peer, world.rank, folder / "ddp")
     try:
         return measured(row, subject, world.rank, folder / "ours"), peer
+    except dopt.SyncError as error:
+        if "aborted" not in str(error):
+            raise
+        return ABORTED, peer
     except Exception as error:
         ours = traceback.extract_tb(error.__traceback__)[-1].filename.startswith(PACKAGE)
         if not (ours and isinstance(error, ValueError)) and not is_refused_by_lightning(row, subject):
@@ -109,8 +115,10 @@ def test_it_works_as_with_ddp_or_is_refused(row, name, tmp_path, ranks):
     results, peer = [result for result, _ in answers], answers[0][1]
     refused = refusal(row, subject)
     if refused is not None:
-        for said in results:
-            assert isinstance(said, str), "it works: take it off the list of refusals"
+        assert all(isinstance(said, str) for said in results), "it works: take it off the list of refusals"
+        refusals = [said for said in results if said != ABORTED]
+        assert refusals
+        for said in refusals:
             assert refused in said
             assert "\n" not in said or is_refused_by_lightning(row, subject)
         return
