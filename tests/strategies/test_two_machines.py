@@ -336,7 +336,7 @@ def test_a_plain_loop_names_its_wait_and_a_lost_connection(pair, monkeypatch, tm
                 optimizer.step()
 
     with on_machines(pair, job) as processes:
-        processes.wait_for(0, " s for rank 1 at 10.77.0.2 (step 8, ", SOON)
+        processes.wait_for(0, " s for rank 1 at 10.77.0.2 (step 7, agreement between steps", SOON)
         (tmp_path / "seen").touch()
         (error,) = processes.join(SOON, [0])[0].errors
     assert "from rank 1 at 10.77.0.2, which has lost its connection to this machine" in error
