@@ -8,6 +8,7 @@ import importlib
 import os
 import sys
 import tempfile
+import threading
 import warnings
 from functools import cache
 from importlib import metadata
@@ -45,7 +46,7 @@ LAZY = (
 def prepare_for_forks() -> None:
     """Set up the process that runs the tests, from which ranks and machines are forked."""
     if hasattr(os, "fork"):
-        os.register_at_fork(after_in_child=gc.freeze)  # only the parent can delete its process groups
+        _keep_garbage_in_forks()
     with contextlib.suppress(AttributeError, OSError):  # more processes than cores: see lightning_dopt/comm/threads.py
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     lightning_environment.find_free_network_port = free_port
@@ -56,6 +57,22 @@ def prepare_for_forks() -> None:
     _private.before_each_fit(foreign.check_strategy)
     skip_idle_work()
     ignore_load()
+
+
+def _keep_garbage_in_forks() -> None:
+    """Only the parent can delete its process groups. Other hooks run in the child before ours, and must start no collection."""
+    forking = threading.local()
+
+    def pause() -> None:
+        forking.collected = gc.isenabled()
+        gc.disable()
+
+    def resume() -> None:
+        if forking.collected:
+            gc.enable()
+
+    os.register_at_fork(after_in_child=gc.freeze)
+    os.register_at_fork(before=pause, after_in_parent=resume, after_in_child=resume)
 
 
 def skip_idle_work() -> None:
