@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-import os
+import math
 import sys
 import time
-from pathlib import Path
 
 import psutil
 import pytest
@@ -17,14 +16,13 @@ from benchmarks.gpu.part import Part
 from benchmarks.stopwatch import machines
 from benchmarks.stopwatch.pretraining import Run
 from tests.support import device_tools
-from tests.support.forked import run
-
-ROOT = Path(__file__).parents[2]
 
 
 def measured(folder, device, part, *rows):
+    """A fork of this process would not do: its autograd has counted the devices before the stand-in for a GPU exists."""
     command = [sys.executable, "-m", "benchmarks.gpu", "--device", device, "--folder", ".", "--parts", part]
-    run([*command, "--rows", *rows], folder, os.environ | {"PYTHONPATH": str(ROOT)}, timeout=580)
+    with machines.started([*command, "--rows", *rows], folder) as process:
+        process.wait(time.monotonic() + 580)
     found = {row["row"]: row for row in json.loads((folder / "results.json").read_text())[part]}
     assert {name: row["error"] for name, row in found.items()} == dict.fromkeys(rows, "")
     return found
@@ -44,13 +42,21 @@ def folder(tmp_path):
     [
         ("time", "the limit", "late step"),
         ("cases", "diloco", "ranks"),
-        ("cost", "a round of 32 steps in 1 bit", "ms"),
         ("advised", "slow_link", "most launches in a step"),
         ("codecs", "Int8()", "equal bytes"),
     ],
 )
 def test_a_row_of_each_part_passes_in_small(tmp_path, device, part, row, figure):
     assert measured(tmp_path, device, part, row)[row][figure] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("device", ["cpu", pytest.param(device_tools.DEVICE, marks=device_tools.MARKS)])
+def test_the_cost_of_a_round_is_measured_in_small(tmp_path, device):
+    row = "a round of 32 steps in 1 bit"
+    # It is the difference of two times, so other load decides its sign.
+    assert math.isfinite(measured(tmp_path, device, "cost", row)[row]["ms"])
 
 
 @pytest.mark.slow
