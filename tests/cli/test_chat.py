@@ -134,14 +134,14 @@ def test_a_run_of_sites_is_merged_and_has_its_losses_in_the_card() -> None:
         strategy = SiteStrategy(str(Path("run").absolute()), name="home")
         module = finetune("base", "chats.jsonl", strategy, model={"lora": 2}, num_sanity_val_steps=-1)
         final = float(module.trainer.callback_metrics["val/loss"])
-        return logits(module.model), module.initial_metrics["val/loss"], final
+        return logits(module.model), module.initial_metrics["val/loss"], final, module.trainer.global_step
 
-    trained, before, after = on_ranks(job, 1)[0]
+    trained, before, after, steps = on_ranks(job, 1)[0]
     export(["run", "out", "--merge"])
     torch.testing.assert_close(logits(load("out")), trained, atol=1e-5, rtol=0)
     card = Path("out/README.md").read_text()
     assert f"| 0 | `val/loss` | {before:.4g} |" in card
-    assert f"| 5 | `val/loss on home` | {after:.4g} |" in card
+    assert f"| {steps} | `val/loss on home` | {after:.4g} |" in card
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ import pytest
 
 from lightning_dopt.cli import main, trackers
 from lightning_dopt.cli.report_page import runs
+from lightning_dopt.processes import launcher
 from tests.support.watched import FIT, RESUMES, Programs
 
 OFFLINE = {
@@ -75,11 +76,12 @@ def leveldb_records(data):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("hosted", [False, True], ids=["two ranks", "hosted"])
 @pytest.mark.parametrize("read", [tensorboard, wandb, mlflow])
-def test_a_resumed_run_continues_its_curves(read, hosted, tmp_path):
+def test_a_resumed_run_continues_its_curves(read, hosted, tmp_path, monkeypatch):
     pytest.importorskip(read.__name__)
     with Programs(tmp_path) as programs:
         if hosted:
             programs.host("home")
+            monkeypatch.setenv(launcher.ALLOW_CHANGES, "1")  # the second command has another pause
         for steps, pause in ((16, 0.0), (32, 0.001)):
             job = f"--track {read.__name__} --trainer.max_steps {steps} --model.pause {pause}"
             if hosted:  # without a checkpoint

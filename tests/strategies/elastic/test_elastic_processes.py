@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import torch
 from lightning.pytorch import Callback
@@ -352,7 +353,7 @@ def test_kill_9_costs_at_most_one_round_and_nobody_is_needed(
 
 
 LISTENERS = """
-import os, sys, psutil, lightning_dopt
+import json, os, sys, psutil, lightning_dopt
 from lightning.pytorch import Callback
 from tests.support.trainer_tools import Regressor, regression, trainer
 
@@ -360,7 +361,7 @@ class Lists(Callback):
     def on_train_batch_end(self, *_):
         own = [each for pid in (os.getpid(), os.getppid()) for each in psutil.Process(pid).net_connections()]
         with open(sys.argv[1], "w") as file:
-            print(*[each.laddr.ip for each in own if each.status == psutil.CONN_LISTEN], file=file)
+            json.dump([each.laddr for each in own if each.status == psutil.CONN_LISTEN], file)
 
 trainer(lightning_dopt.ElasticDiLoCoStrategy(2), 1, max_steps=6, callbacks=[Lists()]).fit(Regressor(), regression())
 """
@@ -369,7 +370,9 @@ trainer(lightning_dopt.ElasticDiLoCoStrategy(2), 1, max_steps=6, callbacks=[List
 def test_workers_of_one_machine_listen_only_on_loopback(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(LISTENERS)
     words = ["workers", "-n", "1", "--max_restarts", "0", "--", sys.executable, "train.py", "addresses"]
+    # The workers are forks, and inherit the stores that earlier tests have left in this process.
+    inherited = [each.laddr for each in psutil.Process().net_connections()]
     run([sys.executable, "-m", "lightning_dopt_command", *words], tmp_path)
-    addresses = (tmp_path / "addresses").read_text().split()
+    addresses = [ip for ip, port in json.loads((tmp_path / "addresses").read_text()) if (ip, port) not in inherited]
     assert len(addresses) >= 5  # the lighthouse, the manager, the store, the state and gloo
     assert set(addresses) == {"127.0.0.1"}
